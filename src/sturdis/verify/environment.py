@@ -1,4 +1,4 @@
-"""Finds the environment of a deployment that Argo CD or Flux keeps: docs/spec.md#environments."""
+"""Finds which environment of a spec Argo CD or Flux deployed: docs/spec.md#environments."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,18 +23,18 @@ from sturdis.target import ClusterRequest
 def connect_as_deployed(
     request: ClusterRequest, spec: Spec | None
 ) -> Iterator[tuple[Cluster, Spec]]:
-    """Do as `connect`; if no environment was chosen, take the one that is deployed from Git.
+    """Connect to the cluster. If no environment was chosen, use the one deployed from Git.
 
     Raises:
         SturdisError: As for `connect` and `load_spec`.
     """
     base = spec or load_spec()
-    with connect(request, base) as (cluster, promised):
-        live = None if request.commands.environment else _kept_in_git(cluster, promised)
+    with connect(request, base) as (cluster, resolved_spec):
+        live = None if request.commands.environment else _kept_in_git(cluster, resolved_spec)
         file = live and _file_of(base, request.commands.spec_file)
         environment = closest(file, live) if file and live else None
         if not file or environment is None:
-            yield cluster, promised
+            yield cluster, resolved_spec
             return
     chosen = replace(request, commands=replace(request.commands, environment=environment))
     with connect(chosen, file.deployment(environment).spec) as connected:
@@ -42,9 +42,9 @@ def connect_as_deployed(
 
 
 def closest(file: SpecFile, live: Manifest) -> str | None:
-    """Return the environment whose StatefulSet differs least from the live one; None: the base.
+    """Return the environment whose StatefulSet is closest to the live one; None for the base.
 
-    Among equals it is `gitops.environment`, which the rendered Application deploys, then the base.
+    On a tie `gitops.environment` wins, since the rendered Application deploys it, then the base.
     """
     ref = ref_of(live)
     preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
@@ -52,7 +52,9 @@ def closest(file: SpecFile, live: Manifest) -> str | None:
     for name in (*preferred, None, *file.environments):
         spec = structs.replace(file.deployment(name).spec, namespace=ref.namespace)
         try:
-            (wanted,) = (one for one in objects.place(spec).wanted if ref_of(one) == ref)
+            (wanted,) = (
+                manifest for manifest in objects.place(spec).wanted if ref_of(manifest) == ref
+            )
         except SpecError:  # what cannot be rendered was not deployed
             continue
         differences[name] = len([*manifests.drift(wanted, live)])
@@ -60,7 +62,10 @@ def closest(file: SpecFile, live: Manifest) -> str | None:
 
 
 def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
-    """Return the StatefulSet if it comes from Git; a Helm release records its own environment."""
+    """Return the live StatefulSet if Argo CD or Flux manages it, else None.
+
+    A Helm release gives None too, because it records its own environment.
+    """
     try:
         live = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     except ClusterError as error:
@@ -70,13 +75,13 @@ def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
     return live if live and owners.git_keeper(live, ()) and not owners.helm_release(live) else None
 
 
-def _file_of(base: Spec, typed: str | None) -> SpecFile | None:
-    """Return the file whose base is this spec; None: it came from a program, or from a pipe."""
-    path = None if typed is None else Path(typed)
+def _file_of(base: Spec, spec_path: str | None) -> SpecFile | None:
+    """Return the spec file that `base` was loaded from; None if it came from code or a pipe."""
+    path = None if spec_path is None else Path(spec_path)
     if path is not None and not path.is_file():
         return None
     try:
         file = load_spec_file(path)
-    except SpecError:  # then `base` is not from there
+    except SpecError:  # so `base` did not come from this file
         return None
     return file if file.base.spec == base else None

@@ -16,13 +16,13 @@ from sturdis.redis.search import search_queues
 from sturdis.units import printable
 
 SAMPLE = 500
-"""Random keys that are sampled in each database."""
+"""The number of random keys that are sampled in each database."""
 
 SEARCH_SECONDS = 5.0
-"""Longest search for queues: about 10 million keys nearby, and 1.5 million at 30 ms."""
+"""Time limit of the search for queues: about 10 million keys nearby, 1.5 million at 30 ms RTT."""
 
 LOOK_SECONDS = 15.0
-"""Longest time for reading the queues that were found."""
+"""Time limit for reading the queues that were found."""
 
 EXAMPLES = 3
 
@@ -39,51 +39,58 @@ class Keys(NamedTuple):
 
 
 def read_keys(link: Link, seconds: float = SEARCH_SECONDS) -> Keys:
-    """Search one server for at most `seconds`; of a Redis Cluster, only the node of `link`."""
+    """Find queues and sample keys, searching for at most `seconds`.
+
+    In a Redis Cluster, only the node of `link` is searched.
+    """
     sample = providers.sample_size(link.address, SAMPLE)
-    found = client.seen(
+    search = client.seen(
         lambda: search_queues(
             link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, one_node=True
         )
     )
-    if isinstance(found, Unseen):
-        return Keys(found, found, not_searched(found))
-    known = known_queues.known_on(link)
-    if found.is_glance and known and known.key_sample is not None:
+    if isinstance(search, Unseen):
+        return Keys(search, search, not_searched(search))
+    cache = known_queues.known_on(link)
+    if search.is_glance and cache and cache.key_sample is not None:
         estimated = [
-            replace(queue, events_bytes=round(queue.events * known.event_bytes.get(queue.queue, 0)))
-            for queue in found.queues
+            replace(queue, events_bytes=round(queue.events * cache.event_bytes.get(queue.queue, 0)))
+            for queue in search.queues
         ]
-        return Keys(known.key_sample, estimated, found.coverage)
+        return Keys(cache.key_sample, estimated, search.coverage)
     keys = Keys(
-        client.seen(lambda: _sum_samples([_sample(link, one) for one in found.databases])),
-        client.seen(lambda: [queue for one in found.databases for queue in _queues(link, one)]),
-        found.coverage,
+        client.seen(
+            lambda: _sum_samples([_sample(link, database) for database in search.databases])
+        ),
+        client.seen(
+            lambda: [queue for database in search.databases for queue in _queues(link, database)]
+        ),
+        search.coverage,
     )
-    if known and not isinstance(keys.queues, Unseen):
-        known.key_sample = keys.sample
+    if cache and not isinstance(keys.queues, Unseen):
+        cache.key_sample = keys.sample
         streams = (queue for queue in keys.queues if queue.events)
-        known.event_bytes = {queue.queue: queue.events_bytes / queue.events for queue in streams}
+        cache.event_bytes = {queue.queue: queue.events_bytes / queue.events for queue in streams}
     return keys
 
 
-def _queues(link: Link, found: FoundQueues) -> Sequence[QueueSnapshot]:
-    with queues.selected(link, found.db):
-        return queues.measure_events(link, found.queues)
+def _queues(link: Link, database: FoundQueues) -> Sequence[QueueSnapshot]:
+    with queues.selected(link, database.db):
+        return queues.measure_events(link, database.queues)
 
 
-def _sample(link: Link, found: FoundQueues) -> KeySample:
+def _sample(link: Link, database: FoundQueues) -> KeySample:
     """Measure the sampled keys of a database; stray ones belong to no queue and never expire."""
-    outside = found.outside()
-    with queues.selected(link, found.db):
+    outside = database.outside()
+    with queues.selected(link, database.db):
         expiries = ask(link, [("PTTL", key) for key in outside])
-        sizes = dict(zip(found.sample, queues.measure_keys(link, found.sample), strict=True))
+        sizes = dict(zip(database.sample, queues.measure_keys(link, database.sample), strict=True))
     stray = [key for key, expiry in zip(outside, expiries, strict=True) if expiry == NEVER]
     stray_bytes = sum(sizes[key] for key in stray)
-    scale = found.total / max(1, len(found.sample))
+    scale = database.total / max(1, len(database.sample))
     return KeySample(
-        looked_at=len(found.sample),
-        total=found.total,
+        looked_at=len(database.sample),
+        total=database.total,
         stray=len(stray),
         stray_bytes=round(scale * stray_bytes),
         examples=[printable(key.decode(errors="backslashreplace")) for key in stray[:EXAMPLES]],

@@ -1,4 +1,4 @@
-"""Judges a Redis Cluster by all of its masters: one node's pass is never the cluster's."""
+"""Merges the reports on a Redis Cluster's masters. A check passes only if it does on all."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -13,16 +13,16 @@ from sturdis.report import Finding, Verdict
 from sturdis.verify.report import ServerReport
 
 SHOWN = 5
-"""Masters whose evidence and advice a finding has; further ones are counted."""
+"""Maximum number of masters whose evidence a finding shows; the rest are only named."""
 
 WORST_FIRST = (Verdict.FAIL, Verdict.UNKNOWN, Verdict.WARN, Verdict.NOT_APPLICABLE, Verdict.PASS)
-"""The order in which the verdict of one master decides that of the cluster."""
+"""Verdicts from worst to best. The cluster gets the worst verdict of any master."""
 
 SEE_UNREACHED = "see slots.reached"
-"""The advice of checks that passed on every master that was reached, but not all were."""
+"""The advice for a check that passed on all reachable masters while some were unreachable."""
 
 OF_THE_CLUSTER = frozenset({"slots.served", "slots.reached"})
-"""The checks in which any node speaks for all."""
+"""The cluster-wide checks, whose result is not listed per node."""
 
 
 def commands_for(commands: Commands, master: Address) -> Commands:
@@ -36,7 +36,7 @@ def node_name(address: str) -> str:
 
 
 def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> list[ServerFacts]:
-    """Return the facts of each master with what only all of them show."""
+    """Add cluster-wide facts to each master's: unreachable nodes, and whether it may be a cache."""
     may_be_cache = not unreached and all(
         facts.coverage.is_complete and not facts.queues for facts in nodes
     )
@@ -48,11 +48,14 @@ def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> l
 def sum_coverage(nodes: Mapping[str, Coverage], unreached: Mapping[str, str]) -> Coverage:
     """Return the coverage of a cluster from that of each master, by its address."""
     searched = [
-        structs.replace(part, failures=tuple(f"{node_name(at)}: {why}" for why in part.failures))
-        for at, part in nodes.items()
+        structs.replace(
+            part, failures=tuple(f"{node_name(address)}: {why}" for why in part.failures)
+        )
+        for address, part in nodes.items()
     ]
     failures = [f"{node_name(name)}: {why}" for name, why in unreached.items()]
-    # Slots without a master, and masters that may not be listed, have no address.
+    # An entry without an address stands for unassigned slots, or for masters that could not be
+    # listed.
     return of_nodes(searched, failures, unlisted=sum("://" not in name for name in unreached))
 
 
@@ -64,7 +67,7 @@ def merge_reports(
     for report in nodes:
         for finding in report.findings:
             by_check.setdefault(finding.check, {})[node_name(report.target)] = finding
-    findings = [_merge(found, is_partial=bool(unreached)) for found in by_check.values()]
+    findings = [_merge(by_node, is_partial=bool(unreached)) for by_node in by_check.values()]
     coverage = sum_coverage({report.target: report.coverage for report in nodes}, unreached)
     return ServerReport(target, tuple(findings), coverage, nodes=tuple(nodes))
 
@@ -75,22 +78,23 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
     if worst.check in OF_THE_CLUSTER:
         return worst
     if worst.verdict is Verdict.PASS and is_partial:
-        seen = f"it holds on {', '.join(by_node)}; the rest of the cluster was not reached"
-        return structs.replace(worst, verdict=Verdict.UNKNOWN, seen=seen, do=SEE_UNREACHED)
-    is_well = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
+        evidence = f"it holds on {', '.join(by_node)}; the rest of the cluster was not reached"
+        return structs.replace(worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED)
+    is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
     shown = [
         (node, finding)
         for node, finding in ranked
         if finding.verdict is worst.verdict
-        or not (is_well or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
+        or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
     ]
     steps = dict.fromkeys(finding.do for _node, finding in shown[:SHOWN] if finding.do)
-    if is_well and len(shown) == len(ranked) and len({one.seen for _node, one in shown}) == 1:
+    if is_ok and len(shown) == len(ranked) and len({result.seen for _node, result in shown}) == 1:
         return structs.replace(worst, do="\n".join(steps))
     lines = [f"{node}: {finding.seen}" for node, finding in shown[:SHOWN]]
     if more := [node for node, _finding in shown[SHOWN:]]:
         lines.append(f"and {', '.join(more)}")
-    # Accepting queues must not hide a master on which the check is unknown.
+    # Keep per-queue parts only if every master has some. Otherwise ignoring those queues would hide
+    # a master on which the check is unknown.
     is_of_queues = all(finding.parts for _node, finding in shown)
     parts = tuple(part for _node, finding in shown for part in finding.parts if is_of_queues)
     return structs.replace(worst, seen="\n".join(lines), do="\n".join(steps), parts=parts)

@@ -1,4 +1,4 @@
-"""Other servers of the same machine that use the same files: each may replace the other's."""
+"""Finds other servers on this machine that share a server's files, and may overwrite them."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -23,65 +23,70 @@ def find_neighbours(
     """Look for other servers that use the same files.
 
     Args:
-        server: The process of the server.
+        server: The server's PID.
         config: Its settings.
-        file: Its configuration file; empty: only who runs in its folder is looked for.
-        login: An address with its password, which others of the same user may have as well.
+        file: Its configuration file; if empty, only servers in its data folder are looked for.
+        login: Its address and password. The password is also tried on servers of the same OS user.
     """
     try:
-        beside, hidden = survey.servers_on(Path(config["dir"]))
+        in_folder, hidden = survey.servers_on(Path(config["dir"]))
     except OSError as error:
         return NotVisible(f"{config['dir']}: {error.strerror}")
     if unseen := [str(pid) for pid in hidden if pid != server]:
         return NotVisible(f"this user may not see the folder of process {', '.join(unseen)}")
-    ours = _files(config)
-    asked = replace(login, path="", tls=None, db=0, password_offered=True)
+    our_files = _files(config)
+    local_login = replace(login, path="", tls=None, db=0, password_offered=True)
 
-    def look(pid: int) -> Neighbour:
+    def inspect(pid: int) -> Neighbour:
         is_same_user = survey.owner(pid) == survey.owner(server)
-        return _neighbour(pid, ours, file, asked if is_same_user else asked.without_login())
+        return _neighbour(
+            pid, our_files, file, local_login if is_same_user else local_login.without_login()
+        )
 
-    found = [look(pid) for pid in beside if pid != server]
-    if file:  # who runs elsewhere counts only if it says that it reads the same
-        elsewhere = (pid for pid in survey.all_servers() if pid not in {server, *beside})
-        found += [other for other in map(look, elsewhere) if other.reads_config]
-    return tuple(found)
+    neighbours = [inspect(pid) for pid in in_folder if pid != server]
+    if file:  # a server in another folder counts only if it reads the same configuration file
+        elsewhere = (pid for pid in survey.all_servers() if pid not in {server, *in_folder})
+        neighbours += [other for other in map(inspect, elsewhere) if other.reads_config]
+    return tuple(neighbours)
 
 
-def _neighbour(pid: int, ours: set[str], file: str, login: Address) -> Neighbour:
+def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neighbour:
     try:
-        found = survey.describe(pid)
+        process = survey.describe(pid)
     except OSError:
         return Neighbour(pid, "", None)
-    theirs = None
-    if found.address and not found.is_contained:
-        theirs = _settings(replace(login, host=LOOPBACK, port=parse(found.address).port))
-    if theirs is None:
-        return Neighbour(pid, found.address, None)
-    files = tuple(sorted(ours & _files(theirs)))
+    their_settings = None
+    if process.address and not process.is_contained:
+        their_settings = _settings(replace(login, host=LOOPBACK, port=parse(process.address).port))
+    if their_settings is None:
+        return Neighbour(pid, process.address, None)
+    files = tuple(sorted(our_files & _files(their_settings)))
     return Neighbour(
-        pid, found.address, files, bool(file) and reads(Path(theirs["config_file"]), Path(file))
+        pid,
+        process.address,
+        files,
+        bool(file) and reads(Path(their_settings["config_file"]), Path(file)),
     )
 
 
 def _settings(address: Address) -> Mapping[str, str] | None:
-    """Ask a server which files it uses; None: it does not say."""
+    """Return the settings that name a server's files; None if they cannot be read."""
     names = ("dir", *FILE_NAMES)
     try:
         with Link(client.admitted(address), life_seconds=REPLY_SECONDS) as connection:
             info = connection.call("INFO", "server")
-            told = connection.call_all([("CONFIG", "GET", name) for name in names])
+            answers = connection.call_all([("CONFIG", "GET", name) for name in names])
     except SturdisError:
         return None
-    pairs = [reply for reply in told if isinstance(reply, tuple)]
+    pairs = [reply for reply in answers if isinstance(reply, tuple)]
     if len(pairs) < len(names):  # refused
         return None
-    found = {text(pair[0]): text(pair[1]) for pair in pairs if pair}
-    return found | {"config_file": replies.parse(text(info)).get("config_file", "")}
+    settings = {text(pair[0]): text(pair[1]) for pair in pairs if pair}
+    return settings | {"config_file": replies.parse(text(info)).get("config_file", "")}
 
 
 def _files(config: Mapping[str, str]) -> set[str]:
-    """Return the snapshot and the append-only file; before 7.0 that is in no folder of its own."""
+    """Return the paths of the RDB and the AOF. Before Redis 7.0 there is no `appenddirname`."""
     folder = Path(config.get("dir", "/"))
     parts = (config.get("appenddirname"), config.get("appendfilename"))
     names = (config.get("dbfilename"), "/".join(part for part in parts if part))

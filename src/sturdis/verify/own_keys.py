@@ -16,10 +16,10 @@ PREFIX = "sturdis:verify"
 """A run writes only below this prefix and its UUID, and removes nothing else."""
 
 REGISTER = f"{PREFIX}:runs"
-"""A hash of the runs that have begun to write: their UUID, connection and start."""
+"""The key of a hash that maps each writing run's UUID to its client ID and start time."""
 
 RUN_SECONDS = 300
-"""Longest run, in seconds; every connection and wait of a run ends sooner."""
+"""Upper bound on a run's duration in seconds. All of its timeouts are shorter."""
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -29,9 +29,9 @@ class VerifyRun(Struct, frozen=True):
 
     uuid: str
     client: int
-    """The id that the server gave its connection."""
+    """The CLIENT ID of the run's connection."""
     began: int
-    """Seconds since 1970, by the server's clock."""
+    """The start in Unix seconds, by the server's clock."""
 
     @property
     def mark(self) -> str:
@@ -50,7 +50,7 @@ def mark(uuid: str) -> str:
 
 
 def new_uuid(slots: SlotMap | None) -> str:
-    """Return the UUID of a new run, whose keys the node that was asked serves, if it serves any."""
+    """Return a UUID for a new run. In a cluster, its keys hash to a slot of the connected node."""
     uuid = str(uuid4())
     while slots is not None and slots.own and not slots.is_here(mark(uuid)):
         uuid = str(uuid4())
@@ -58,14 +58,14 @@ def new_uuid(slots: SlotMap | None) -> str:
 
 
 def register(slots: SlotMap | None) -> str:
-    """Return the name of the register: the first that this node of a cluster serves."""
+    """Return the register's key. In a cluster, it is numbered so that it hashes to this node."""
     if slots is None or not slots.own or slots.is_here(REGISTER):
         return REGISTER
     return next(name for n in count() if slots.is_here(name := f"{REGISTER}:{n}"))
 
 
 def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
-    """Return the registered runs; entries that no run can have written are skipped."""
+    """Parse the register's entries, skipping malformed ones."""
     runs = []
     for uuid, entry in entries:
         numbers = re.fullmatch(r"(\d{1,19}) (\d{1,19})", entry, re.ASCII)

@@ -13,13 +13,13 @@ TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
 
 
 def read_config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
-    """Return the settings that the checks need; not visible: the server shows none of them.
+    """Return the settings that the checks need; `NotVisible` if the server shows none.
 
     Each is requested separately: managed servers answer for some, and decline others with an error
     or an empty reply.
     """
-    known = known_on(connection)
-    if known and (config := _read_again(connection, known)):
+    cache = known_on(connection)
+    if cache and (config := _read_again(connection, cache)):
         return config
     names = settings_to_read()
     replies = connection.call_all([("CONFIG", "GET", name) for name in names])
@@ -31,18 +31,18 @@ def read_config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
         for name, reply in zip(names, replies, strict=True)
         if isinstance(reply, tuple) and len(reply) > 1
     }
-    if known:
-        known.settings = tuple(config)
+    if cache:
+        cache.settings = tuple(config)
     if config:
         return config
     return NotVisible(f"CONFIG GET is refused: {errors[0]}" if errors else "CONFIG GET is empty")
 
 
-def _read_again(connection: Link, known: KnownOnNode) -> Mapping[str, str]:
-    """Return the settings that were visible before, by one command; empty: that did not work."""
-    if not (known.settings and known.takes_many_settings):
+def _read_again(connection: Link, cache: KnownOnNode) -> Mapping[str, str]:
+    """Re-read the previously visible settings in one CONFIG GET; empty if that does not work."""
+    if not (cache.settings and cache.takes_many_settings):
         return {}
-    words = texts(connection.call("CONFIG", "GET", *known.settings))
+    words = texts(connection.call("CONFIG", "GET", *cache.settings))
     config = dict(zip(words[::2], words[1::2], strict=False))
-    known.takes_many_settings = config.keys() == set(known.settings)  # from Redis 7 on
-    return config if known.takes_many_settings else {}
+    cache.takes_many_settings = config.keys() == set(cache.settings)  # from Redis 7 on
+    return config if cache.takes_many_settings else {}

@@ -52,16 +52,16 @@ from sturdis.verify.setting_changes import read_changes
 
 EXAMPLES, NEVER = key_sample.EXAMPLES, key_sample.NEVER
 SAMPLE = MEASURED = key_sample.SAMPLE
-"""Released names; see `key_sample`."""
+"""Aliases of names in `key_sample`, kept for compatibility."""
 
 KEY_SECONDS = 60
 """Expiry of every key that a test writes, in case it is interrupted."""
 
 WAKE_UP_SECONDS = "1.5"
-"""Timeout of the blocking read: a fraction, as BullMQ sends; the write follows at once."""
+"""Timeout of the BZPOPMIN test. It is fractional, as BullMQ's timeouts are."""
 
 UNTAGGED = f"{own_keys.PREFIX}:untagged"
-"""A key that is only looked for."""
+"""A key without a hash tag, for testing cross-slot access from scripts. It is never written."""
 
 NO_SUCH_SCRIPT = "f" * 40
 
@@ -69,12 +69,12 @@ REFUSING = (
     "OOM", "READONLY", "MISCONF", "LOADING", "NOREPLICAS", "BUSY", "MOVED", "CLUSTERDOWN",
     "MASTERDOWN",
 )  # fmt: skip
-"""Beginnings of replies from a server that refuses writes now, whatever features it has."""
+"""Error prefixes that mean that writes are refused for now, not that a feature is missing."""
 
 
 def keys_left_by(mark: str) -> tuple[str, ...]:
-    """Return the name of every key that the tests below `mark` may leave."""
-    return (f"{mark}:roundtrip", *(f"{mark}:features:{part}" for part in _PARTS))
+    """Return every key that the write tests may leave under the prefix `mark`."""
+    return (f"{mark}:roundtrip", *(f"{mark}:features:{part}" for part in _KEY_SUFFIXES))
 
 
 def write_read_delete(connection: Link, key: str) -> RoundTrip | Refused | Unseen:
@@ -104,10 +104,10 @@ class _FeatureTest(Struct, frozen=True):
 
 
 def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
-    """Test each feature that BullMQ needs, and remove the keys that this takes.
+    """Test each server feature that BullMQ needs, then delete the test keys.
 
-    All of them share the hash tag of `mark`, as the keys of a queue may. CLIENT and HELLO are not
-    among the features: BullMQ does without the one, and ioredis without the other.
+    All keys share the hash tag in the prefix `mark`, as the keys of a queue may. CLIENT and HELLO
+    are not tested: BullMQ works without CLIENT, and ioredis without HELLO.
 
     `other` is a second connection, for blocking commands.
     """
@@ -115,9 +115,9 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
     replies = iter(connection.call_all([command for test in tests for command in test.commands]))
     answers = [(test, [next(replies) for _command in test.commands]) for test in tests]
     wake_up = _wake_up(connection, other, f"{mark}:marker")
-    _remove(connection, [f"{mark}:{part}" for part in _PARTS])
+    _remove(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
     for reply in (*(reply for _test, answer in answers for reply in answer), wake_up):
-        if isinstance(reply, ErrorReply) and _shows_nothing(reply):
+        if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
             return Unseen(f"not tried: {reply.text}")
     missing = {
         test.feature: text(answer[-1]) for test, answer in answers if not test.works(answer[-1])
@@ -133,23 +133,23 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
 
 def _needs_tags(connection: Link, mark: str) -> bool:
     """Return whether a script may only use keys with the hash tag of those that it declares."""
-    look = "return redis.call('EXISTS', ARGV[1])"
-    reply = connection.call("EVAL", look, 1, mark, UNTAGGED)
-    return isinstance(reply, ErrorReply) and not _shows_nothing(reply)
+    script = "return redis.call('EXISTS', ARGV[1])"
+    reply = connection.call("EVAL", script, 1, mark, UNTAGGED)
+    return isinstance(reply, ErrorReply) and not _is_inconclusive(reply)
 
 
-def _remove(connection: Link, left: Sequence[str]) -> None:
-    if isinstance(connection.call("UNLINK", *left), ErrorReply):  # refused to this user, or unknown
-        connection.call("DEL", *left)
+def _remove(connection: Link, keys: Sequence[str]) -> None:
+    if isinstance(connection.call("UNLINK", *keys), ErrorReply):  # refused to this user, or unknown
+        connection.call("DEL", *keys)
 
 
-_PARTS = ("string", "list", "moved", "stream", "marker")
-"""The keys that are written, after the mark."""
+_KEY_SUFFIXES = ("string", "list", "moved", "stream", "marker")
+"""The suffixes of the keys that the feature tests write."""
 
 _WAKE_UP = "BZPOPMIN with a fraction of a second, woken by a script"
 
 
-def _shows_nothing(reply: ErrorReply) -> bool:
+def _is_inconclusive(reply: ErrorReply) -> bool:
     """Return whether an error is due to the user's rights or the server's state."""
     return (
         reply.forbidden or reply.text.startswith(REFUSING) or providers.STORAGE_QUOTA in reply.text
@@ -167,7 +167,7 @@ def _scripts(mark: str) -> tuple[_FeatureTest, ...]:
             lambda reply: isinstance(reply, ErrorReply) and reply.text.startswith("NOSCRIPT"),
         ),
         _FeatureTest(
-            "SCRIPT EXISTS", [("SCRIPT", "EXISTS", NO_SUCH_SCRIPT)], lambda it: it == (0,)
+            "SCRIPT EXISTS", [("SCRIPT", "EXISTS", NO_SUCH_SCRIPT)], lambda reply: reply == (0,)
         ),
         _FeatureTest(
             "cmsgpack and cjson", [("EVAL", pack, 1, key)], lambda reply: reply == b"[1,2]"
@@ -193,7 +193,7 @@ def _collections(mark: str) -> tuple[_FeatureTest, ...]:
     expire = ("EXPIRE", key, KEY_SECONDS)
     return (
         _FeatureTest(
-            "LPOS", [("RPUSH", key, "a", "b"), expire, ("LPOS", key, "b")], lambda it: it == 1
+            "LPOS", [("RPUSH", key, "a", "b"), expire, ("LPOS", key, "b")], lambda reply: reply == 1
         ),
         _FeatureTest("LSET", [("LSET", key, 1, "c")], lambda reply: reply == b"OK"),
         _FeatureTest("RPOPLPUSH", [("RPOPLPUSH", key, moved)], lambda reply: reply == b"c"),
@@ -223,17 +223,17 @@ def _wake_up(connection: Link, other: Link, key: str) -> Reply:
 
 
 SWEPT = 100
-"""About how many registered runs are examined; the next run examines the others."""
+"""The HSCAN COUNT when cleaning up interrupted runs. Later runs handle the rest."""
 
 
 @contextmanager
 def registered_run(connection: Link, slots: SlotMap | None = None) -> Iterator[str]:
-    """Yield the mark of a new run, below which it may write until the block ends.
+    """Register a run, and yield the key prefix under which it may write until the block ends.
 
-    The keys of interrupted runs are removed first, its own at the end. Meanwhile `connection` must
-    stay open, since it shows other runs that this one still goes on. If the server refuses to
-    register the run, it goes on without: its checks report what is refused. `slots` are those of a
-    cluster, where one node serves all that the run writes.
+    The keys of interrupted runs are deleted first, and this run's at the end. `connection` must
+    stay open, since it shows other runs that this one is alive. If the server refuses the
+    registration, the run continues unregistered, and its checks report the refusal. In a Redis
+    Cluster, `slots` is used to keep all keys on the connected node.
     """
     uuid, register = own_keys.new_uuid(slots), own_keys.register(slots)
     run = _new_run(connection, uuid)
@@ -256,20 +256,20 @@ def _new_run(connection: Link, uuid: str) -> VerifyRun | None:
     return None
 
 
-def _sweep(connection: Link, own: VerifyRun, register: str) -> None:
+def _sweep(connection: Link, this_run: VerifyRun, register: str) -> None:
     reply = connection.call("HSCAN", register, 0, "COUNT", SWEPT)
     if not isinstance(reply, tuple) or not reply[1]:
         return
     words = [word.decode(errors="replace") for word in reply[1] if isinstance(word, bytes)]
-    found = own_keys.read_runs(zip(words[::2], words[1::2], strict=True))
-    connected = _connected(connection, found)
-    for run in own_keys.finished_runs(found, now=own.began, connected=connected):
+    runs = own_keys.read_runs(zip(words[::2], words[1::2], strict=True))
+    connected = _connected(connection, runs)
+    for run in own_keys.finished_runs(runs, now=this_run.began, connected=connected):
         _remove_left(connection, run, register)
 
 
-def _connected(connection: Link, found: Sequence[VerifyRun]) -> frozenset[int] | None:
-    """Return the ids of the runs' connections that are open; None: the server does not say."""
-    listed = connection.call("CLIENT", "LIST", "ID", *(run.client for run in found))
+def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | None:
+    """Return the client IDs of the runs that are still connected; None if CLIENT LIST fails."""
+    listed = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
     if not isinstance(listed, bytes):
         return None
     return frozenset(int(number) for number in re.findall(rb"(?m)^id=(\d+) ", listed))
@@ -293,11 +293,11 @@ _WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Re
 
 
 class RedisTarget:
-    """A Redis at an address; of a Redis Cluster, that node alone.
+    """A Redis at an address. In a Redis Cluster, it is only that one node.
 
     Args:
         address: Its address.
-        commands: Commands that reach it again.
+        commands: Builds the suggested commands for this server.
         metrics_url: Its metrics endpoint; None: not known.
         guarded: Whether the guard checks the append-only file before each start.
         read_only: Whether to write nothing.
@@ -343,7 +343,8 @@ class RedisTarget:
             config, info = read_config(connection), dragonfly.whole_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
-            seen_machine = _machine(connection, info, config, changes)  # at once: goes by uptime
+            # Right after INFO, because the process is identified by its uptime.
+            host = _machine(connection, info, config, changes)
             keys = read_keys(connection, self._search_seconds)  # before any key of this run exists
             slots = _slots(connection, info)
             paused = server_state.are_writes_paused(connection)
@@ -355,7 +356,7 @@ class RedisTarget:
                 config=config,
                 info=info,
                 guarded=self._guarded,
-                machine=seen_machine,
+                machine=host,
                 password_required=password_required(address),
                 round_trip=round_trip,
                 scrape=self._scrape(),
@@ -405,8 +406,8 @@ class RedisTarget:
         if paused:
             return PAUSED, PAUSED, PAUSED
         address = connection.address
-        known = None if isinstance(slots, Unseen) else slots
-        with registered_run(connection, known) as mark:
+        slot_map = None if isinstance(slots, Unseen) else slots
+        with registered_run(connection, slot_map) as mark:
             return (
                 write_read_delete(connection, f"{mark}:roundtrip"),
                 _features(address, connection, mark),
@@ -465,7 +466,7 @@ def _replicates(info: Mapping[str, str] | Unseen) -> bool:
 
 
 def _slots(connection: Link, info: Mapping[str, str] | Unseen) -> SlotMap | Unseen | None:
-    """Return the slots of the cluster that the server is a node of; None: it is not one."""
+    """Return the slot map of the server's Redis Cluster; None if it is not a cluster node."""
     if isinstance(info, Unseen) or info.get("cluster_enabled") != "1":
         return None
     if dragonfly.emulates_cluster(connection):
@@ -489,15 +490,15 @@ def _machine(
         return info
     if not isinstance(config, Mapping) or "dir" not in config:
         return machine.of_server(info, {})
-    seen = machine.of_server(info, config)
-    if isinstance(seen, NotVisible):
-        return seen
-    to_rewrite = info.get("config_file", "") if changes.made else ""
-    server, known = (int(info["process_id"]), to_rewrite), known_on(connection)
-    by_server = known.neighbours if known else {}
+    host = machine.of_server(info, config)
+    if isinstance(host, NotVisible):
+        return host
+    config_file = info.get("config_file", "") if changes.made else ""
+    server, cache = (int(info["process_id"]), config_file), known_on(connection)
+    by_server = cache.neighbours if cache else {}
     if server not in by_server:
-        by_server[server] = find_neighbours(server[0], config, to_rewrite, address)
-    return replace(seen, neighbours=by_server[server])
+        by_server[server] = find_neighbours(server[0], config, config_file, address)
+    return replace(host, neighbours=by_server[server])
 
 
 def _withheld(reply: Reply) -> bool:

@@ -17,10 +17,10 @@ class ServerReport(Report, frozen=True):
     origin: str = ""
     """Where the name of the target came from, such as `REDIS_URL`."""
     nodes: Sequence[Report] = ()
-    """Of a Redis Cluster, the report on each master that was reached."""
+    """For a Redis Cluster, the report on each master that was reached."""
 
     def accepting(self, rules: Rules) -> "ServerReport":
-        """Return it with the findings marked that the rules accept."""
+        """Return a copy in which the findings that match an ignore rule are marked as accepted."""
 
         def marked(report: Report) -> tuple[Finding, ...]:
             return tuple(accept(finding, rules) for finding in report.findings)

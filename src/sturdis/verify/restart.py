@@ -22,7 +22,7 @@ NEEDED = ("ping", "roundtrip", "persistence.appendonly", "persistence.write")
 """Checks that must pass first: otherwise a restart may lose data that is only in memory."""
 
 SPARE_SECONDS = 60
-"""Seconds that the marker outlives the longest wait for the server."""
+"""Seconds by which the marker key's TTL exceeds the timeout of the restart."""
 
 
 class RestartPlan(Struct, frozen=True):
@@ -64,7 +64,7 @@ RETRY_SECONDS = 0.02
 
 
 def shut_down(address: Address) -> Refused | Unseen | None:
-    """Send SHUTDOWN, so that the supervisor starts the server again; None: it is stopping."""
+    """Send SHUTDOWN, so that the supervisor restarts the server. Return None, or why it failed."""
     with suppress(TargetError), Link(client.admitted(address)) as connection:
         reply = connection.call("SHUTDOWN")  # no reply means success
         withheld = isinstance(reply, ErrorReply) and reply.withheld
@@ -84,7 +84,7 @@ def restart_server(
 
     Raises:
         TargetError: The server does not answer before the restart.
-        AccessError: It does not let us in.
+        AccessError: The server refuses the credentials.
     """
     address, marker = client.admitted(address), f"{PREFIX}:{uuid4()}:restart"
     written = str(uuid4())
@@ -111,16 +111,16 @@ def restart_server(
 
 
 def _rewrite(address: Address) -> str:
-    """Write all data in memory to a new file; return why that failed, or an empty string.
+    """Rewrite the AOF. Return why that failed, or an empty string.
 
-    No server starts on a damaged file, and nobody may have read it since it was written.
+    The existing AOF may be damaged without anyone knowing, and the server would not start from it.
     """
     with Link(address) as link:
 
-        def look() -> dict[str, str]:
+        def read_info() -> dict[str, str]:
             return replies.parse(text(link.call("INFO", "persistence")))
 
-        return rewrite.anew(link, look) or rewrite.failure(look())
+        return rewrite.anew(link, read_info) or rewrite.failure(read_info())
 
 
 def _run_id(connection: Link) -> str | Refused | Unseen:

@@ -8,7 +8,7 @@ from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.verify.own_keys import PREFIX
 
 PAUSE_SECONDS = 1.0
-"""A shorter pause is part of an orderly failover."""
+"""Minimum length of a reported write pause. A shorter one is part of an orderly failover."""
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """Each sentinel subscribes to it on every server that it watches."""
@@ -39,7 +39,7 @@ def _is_blocked(connection: Link, client: int) -> bool:
 
 
 def is_watched(connection: Link) -> bool | None:
-    """Return whether a sentinel is connected to the server; None: it does not say."""
+    """Return whether a sentinel is connected to the server; None if PUBSUB is refused."""
     match connection.call("PUBSUB", "NUMSUB", HELLO_CHANNEL):
         case (_channel, int() as subscribers):
             return subscribers > 0

@@ -11,14 +11,17 @@ SET, RESET = (f"cmdstat_config|{name}" for name in ("set", "resetstat"))
 """Fields of `INFO commandstats` from Redis 7.0 on."""
 
 PROMOTED = ("cmdstat_replicaof", "cmdstat_slaveof")
-"""A server that was made a master this way follows its old one again after a restart."""
+"""Counters of role changes. A server promoted by REPLICAOF may be a replica after a restart."""
 
 ALL = "cmdstat_config"
-"""The field of older releases, which counts CONFIG GET too."""
+"""The single CONFIG counter before Redis 7.0, which also counts CONFIG GET."""
 
 
 def read_changes(connection: Link) -> SettingChanges:
-    """Return what the statistics say. They must be read before any CONFIG GET."""
+    """Infer from `INFO commandstats` whether settings or the role were changed at run time.
+
+    Call this before any CONFIG GET, which servers before 7.0 count together with CONFIG SET.
+    """
     stats = client.info(connection, "commandstats")
     if isinstance(stats, Unseen):
         return SettingChanges(made=True, counted=False)

@@ -1,4 +1,4 @@
-"""All checks. Each module has those of one concern; a test compares docs/checks.md with them."""
+"""The registry of checks, one module per topic. A test compares docs/checks.md with it."""
 
 from collections.abc import Sequence
 
@@ -51,7 +51,7 @@ IN_CLUSTER = frozenset(row.id for row in cluster.CLUSTER)
 
 
 WITH_SLOTS = frozenset(row.id for row in slots.SLOT_CHECKS)
-"""The checks that run, and are listed, only on servers that want a queue's keys in one slot."""
+"""The checks that run, and are listed, only where a queue's keys must share a hash slot."""
 
 OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
 """The checks that run, and are listed, only if sentinels are known."""
@@ -81,31 +81,31 @@ def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:
     if row is managed.QUOTA:
         return managed.has_quota(facts)
     if row.id in WITH_SLOTS:
-        tried = isinstance(facts.features, Features) and facts.features.needs_tags
-        return facts.slots is not None or facts.needs_tags or tried
+        failed_without_tags = isinstance(facts.features, Features) and facts.features.needs_tags
+        return facts.slots is not None or facts.needs_tags or failed_without_tags
     if row.id in OF_SENTINELS:
         return facts.sentinels is not None
-    asked_for = {
+    enabled_by_spec = {
         cluster.PLACEMENT.id: spec.topology == "sentinel",
         lost_node.LOST_NODE.id: spec.pod.lost_node_seconds is not None,
     }
-    if row.id in asked_for:
-        return facts.cluster is not None and asked_for[row.id]
+    if row.id in enabled_by_spec:
+        return facts.cluster is not None and enabled_by_spec[row.id]
     return row.id not in IN_CLUSTER or facts.cluster is not None
 
 
 def _with_parts(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
-    """Return the finding of a check, with one for each queue that causes it."""
-    whole = _finding(row, spec, facts)
-    is_wrong = whole.verdict in (Verdict.WARN, Verdict.FAIL)
-    if row.id not in OF_QUEUES or not is_wrong or isinstance(facts.queues, Unseen):
-        return whole
+    """Return a check's finding, with a sub-finding in `parts` for each queue that causes it."""
+    overall = _finding(row, spec, facts)
+    is_problem = overall.verdict in (Verdict.WARN, Verdict.FAIL)
+    if row.id not in OF_QUEUES or not is_problem or isinstance(facts.queues, Unseen):
+        return overall
     parts = []
     for snapshot in facts.queues:
         part, queue = _finding(row, spec, replace(facts, queues=(snapshot,))), snapshot.queue
-        if part.verdict is whole.verdict:
+        if part.verdict is overall.verdict:
             parts.append(replace(part, queue=queue.name, prefix=queue.prefix, db=queue.db))
-    return replace(whole, parts=tuple(parts))
+    return replace(overall, parts=tuple(parts))
 
 
 def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:

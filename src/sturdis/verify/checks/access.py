@@ -46,28 +46,28 @@ NETWORK = ("redis://", "rediss://")
 
 
 def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen = known(facts.ping, facts.commands.redis("acl", "whoami"))
-    if seen.text == "PONG":
-        return passed(f"PONG after {seen.milliseconds:.1f} ms")
-    return judge_error(seen.text, facts)
+    ping = known(facts.ping, facts.commands.redis("acl", "whoami"))
+    if ping.text == "PONG":
+        return passed(f"PONG after {ping.milliseconds:.1f} ms")
+    return judge_error(ping.text, facts)
 
 
 def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen = facts.round_trip
+    result = facts.round_trip
     if facts.writes_paused:
         return judge_pause(facts)
-    if isinstance(seen, Unseen):
-        return unseen(seen, facts.commands.redis("acl", "whoami"))
-    if isinstance(seen, Refused):
-        return judge_error(seen.reason, facts)
-    if seen.read == seen.written and seen.deleted == 1:
-        return passed(f"{seen.key}: written, read back the same, deleted")
-    evidence = f"wrote {seen.written!r}, read {seen.read!r}, deleted {seen.deleted} keys"
+    if isinstance(result, Unseen):
+        return unseen(result, facts.commands.redis("acl", "whoami"))
+    if isinstance(result, Refused):
+        return judge_error(result.reason, facts)
+    if result.read == result.written and result.deleted == 1:
+        return passed(f"{result.key}: written, read back the same, deleted")
+    evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {result.deleted} keys"
     return failed(evidence, facts.commands.redis("info", "replication"))
 
 
 MOVED = "use the server that they were moved to; this one only keeps what it had"
-"""After `sturdis migrate`."""
+"""The advice for an old server that `sturdis migrate` has made read-only."""
 
 
 def _role(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -81,53 +81,53 @@ def _role(spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
     field = "min_slaves_good_slaves"  # INFO has it only where writes depend on replicas
-    told = known(facts.info, facts.commands.redis("info", "replication"))
-    if field not in told:
+    fields = known(facts.info, facts.commands.redis("info", "replication"))
+    if field not in fields:
         info(facts, "role")  # a proxy may leave out the whole section
         return passed("writes do not depend on replicas")
     config = facts.config if isinstance(facts.config, Mapping) else {}
     wanted = max(1, replies.number(config, "min-replicas-to-write"))
-    seen = f"{number(facts, field)} of the {wanted} that a write needs are connected"
+    evidence = f"{number(facts, field)} of the {wanted} that a write needs are connected"
     if number(facts, field) >= wanted:
         if "min-replicas-to-write" not in config:
             if isinstance(facts.round_trip, RoundTrip):
                 return passed(f"{number(facts, field)} are connected, and a write was accepted")
             setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
-        return passed(seen)
-    if spec.archive.max_loss is not None or replies.archivers(told):
+        return passed(evidence)
+    if spec.archive.max_loss is not None or replies.archivers(fields):
         return failed("the archive is too far behind, or its archiver is gone", AWAIT_ARCHIVE)
     do = restore_replicas(facts.commands)
     is_alone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
-    if is_alone and told.get("connected_slaves") == "0" and not has_our_file(facts):
+    if is_alone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
         do += "\nonly if it is meant to run alone, without any replica or archiver: "
         do += change(facts, {"min-replicas-to-write": "0"})
-    return failed(seen, do)
+    return failed(evidence, do)
 
 
 AWAIT_ARCHIVE = (
     "see what the archiver says, and whether its store can be written: the server accepts writes "
     "again when the archive has caught up"
 )
-"""How to end the refusal of writes for want of an archive."""
+"""The advice when writes are refused because the archiver has fallen behind."""
 
 
 def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen, do = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
-    if isinstance(seen, NotVisible):
-        return not_applicable(seen.reason, do)
-    if isinstance(seen, Unseen):
-        return unknown(seen.reason, do)
-    show = shell_command("curl", "-s", seen.url)
-    if facts.cluster is not None and seen.url.startswith("/"):
-        show = facts.commands.kubectl("get", "--raw", seen.url)
-    if isinstance(seen, NoScrape):
-        judge = unknown if seen.timed_out else failed
-        return judge(seen.reason, show)
-    up = seen.samples.get("redis_up")
+    scrape, do = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
+    if isinstance(scrape, NotVisible):
+        return not_applicable(scrape.reason, do)
+    if isinstance(scrape, Unseen):
+        return unknown(scrape.reason, do)
+    show = shell_command("curl", "-s", scrape.url)
+    if facts.cluster is not None and scrape.url.startswith("/"):
+        show = facts.commands.kubectl("get", "--raw", scrape.url)
+    if isinstance(scrape, NoScrape):
+        judge = unknown if scrape.timed_out else failed
+        return judge(scrape.reason, show)
+    up = scrape.samples.get("redis_up")
     if up == 1:
-        return passed(f"redis_up 1 at {seen.url}")
+        return passed(f"redis_up 1 at {scrape.url}")
     shown = "no redis_up" if up is None else f"redis_up {up:g}"
-    return failed(f"{shown} at {seen.url}", show)
+    return failed(f"{shown} at {scrape.url}", show)
 
 
 def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -152,15 +152,15 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
-    """Judge a Dragonfly without a password. Only its machine shows where it listens."""
+    """Judge a Dragonfly without a password. Its bind address is visible only on its host."""
     listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
     shown = ", ".join(listening)
     if listening and all(address in LOOPBACK for address in listening):
         return _local_only(facts, f"only this machine can connect: it listens on {shown}")
-    seen = f"listens on {shown}" if listening else "does not show where it listens"
+    evidence = f"listens on {shown}" if listening else "does not show where it listens"
     bind = ", or with --bind=127.0.0.1" if listening else ""
     return warned(
-        f"no password is required, and Dragonfly {seen}",
+        f"no password is required, and Dragonfly {evidence}",
         f"start it with --requirepass=PASSWORD{bind}. "
         + SAVE_FIRST.format(save=facts.commands.redis("save")),
     )
@@ -172,7 +172,7 @@ def _is_before_7(facts: ServerFacts) -> bool:
 
 
 def _local_only(facts: ServerFacts, reason: str) -> Judgement:
-    """Judge a server that admits only its own machine, unless we came from another one."""
+    """Judge a server that accepts only local clients. Reaching it remotely suggests a proxy."""
     host = urlsplit(facts.address).hostname
     if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
         return unknown(
@@ -189,8 +189,8 @@ def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
         if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
             return unknown(f"no password is required; {live.reason}", do)
         if ref.kind == NETWORK_POLICY and isinstance(live, dict):
-            seen = f"no password; {ref} exists, but not every network enforces such policies"
-            return unknown(seen, do)
+            evidence = f"no password; {ref} exists, but not every network enforces such policies"
+            return unknown(evidence, do)
     return warned("no password is required, and every pod in the cluster can reach the port", do)
 
 
@@ -229,7 +229,7 @@ ANSWERING = (
         settings=("min-replicas-to-write",),
     ),
 )
-"""Shown first."""
+"""The checks that the server answers and accepts writes. They are shown first."""
 
 AROUND = (
     Check(
@@ -249,4 +249,4 @@ AROUND = (
         settings=("bind", "port", "protected-mode"),
     ),
 )
-"""Shown after the checks on the server itself."""
+"""The checks on metrics and access control, shown after those on the server itself."""

@@ -31,52 +31,57 @@ UNDECLARED = "undeclared keys in scripts"
 """The feature that Dragonfly lacks by default."""
 
 FINISHED_KEPT = 10_000
-"""Finished jobs of one kind that a queue may keep: docs/decisions/checks.md#thresholds."""
+"""Completed or failed jobs per queue before a warning: docs/decisions/checks.md#thresholds."""
 
 EVENTS_SLACK = 2
-"""How many times its limit a stream may hold: BullMQ trims with `~`, which leaves some more."""
+"""Factor by which an events stream may exceed its limit, since MAXLEN ~ is approximate."""
 
 EVENTS_BYTES = 10 * 2**20
-"""Bytes of one events stream: 10,000 events, BullMQ's default, of 1 KiB each;
-docs/decisions/checks.md#thresholds."""
+"""Size of an events stream above which to warn: BullMQ's default of 10,000 events, at 1 KiB.
+
+See docs/decisions/checks.md#thresholds.
+"""
 
 QUEUES_SHOWN = 5
-"""Queues that a message names; further ones are counted."""
+"""Maximum number of queues that a message names; the rest are counted."""
 
 STRAY_SHARE = 10
-"""Per cent of maxmemory in keys that never expire: docs/decisions/checks.md#thresholds."""
+"""Percentage of maxmemory that keys with no queue and no TTL may use before a warning.
+
+See docs/decisions/checks.md#thresholds.
+"""
 
 
 def _job(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen = facts.job
-    if isinstance(seen, Unseen):
-        return unseen(seen, facts.commands.redis("acl", "whoami"))
-    if isinstance(seen, Refused):
-        return failed(seen.reason, facts.commands.redis("info", "errorstats"))
-    evidence = f"{seen.queue}:{seen.job_id}: {seen.state}"
-    if seen.state == "completed" and seen.sent == seen.returned:
-        return passed(f"{evidence} after {seen.milliseconds:.0f} ms, then cleaned up")
+    job = facts.job
+    if isinstance(job, Unseen):
+        return unseen(job, facts.commands.redis("acl", "whoami"))
+    if isinstance(job, Refused):
+        return failed(job.reason, facts.commands.redis("info", "errorstats"))
+    evidence = f"{job.queue}:{job.job_id}: {job.state}"
+    if job.state == "completed" and job.sent == job.returned:
+        return passed(f"{evidence} after {job.milliseconds:.0f} ms, then cleaned up")
     return failed(
-        f"{evidence}; sent {seen.sent!r}, returned {seen.returned!r}",
+        f"{evidence}; sent {job.sent!r}, returned {job.returned!r}",
         facts.commands.redis("info", "errorstats"),
     )
 
 
 def _features(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen = known(facts.features, facts.commands.redis("acl", "whoami"))
-    if not seen.missing:
-        return passed(f"all {seen.tried} features work")
-    release = facts.commands.redis("info", "server")
-    if is_dragonfly(facts) and UNDECLARED in seen.missing:
+    features = known(facts.features, facts.commands.redis("acl", "whoami"))
+    if not features.missing:
+        return passed(f"all {features.tried} features work")
+    show_release = facts.commands.redis("info", "server")
+    if is_dragonfly(facts) and UNDECLARED in features.missing:
         return failed(
-            f"{UNDECLARED}: {seen.missing[UNDECLARED]}",
+            f"{UNDECLARED}: {features.missing[UNDECLARED]}",
             "start Dragonfly with --cluster_mode=emulated --lock_on_hashtags, and give each queue "
             "a hash tag; or with --default_lua_flags=allow-undeclared-keys --proactor_threads=1. "
             + SAVE_FIRST.format(save=facts.commands.redis("save")),
         )
-    missing = "; ".join(f"{feature}: {reply}" for feature, reply in seen.missing.items())
+    missing = "; ".join(f"{feature}: {reply}" for feature, reply in features.missing.items())
     upgrade = restarting(facts, "run one from the test matrix")
-    return failed(missing, f"{release}    shows the release; {upgrade}")
+    return failed(missing, f"{show_release}    shows the release; {upgrade}")
 
 
 def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -88,13 +93,13 @@ def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
         if queue.counts.get(state, 0) > FINISHED_KEPT
     ]
     if not large:
-        return _none(facts, queues, f"keeps more than {FINISHED_KEPT} finished jobs")
+        return _no_queue_affected(facts, queues, f"keeps more than {FINISHED_KEPT} finished jobs")
     option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
     name, state, _count = large[0]
     failed_too = ("--keep-failed", "1h") if state == "failed" else ()
     clean = facts.commands.sturdis("queues clean", name.base, *failed_too)
     return warned(
-        joined((f"{queue}: {count} {which}" for queue, which, count in large), QUEUES_SHOWN),
+        joined((f"{queue}: {count} {kind}" for queue, kind, count in large), QUEUES_SHOWN),
         f"set {option[state]}: {{count: 1000}} in the job options\n"
         f"{clean}    saves those older than an hour (--keep) in a file and deletes them",
     )
@@ -108,12 +113,15 @@ def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
         if queue.events > EVENTS_SLACK * queue.events_limit or queue.events_bytes > EVENTS_BYTES
     ]
     if not large:
-        return _none(facts, queues, "has a large events stream")
+        return _no_queue_affected(facts, queues, "has a large events stream")
     first = large[0].queue
     trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
     return warned(
         joined(
-            (f"{q.queue}: {q.events} events, {human_bytes(q.events_bytes)}" for q in large),
+            (
+                f"{snapshot.queue}: {snapshot.events} events, {human_bytes(snapshot.events_bytes)}"
+                for snapshot in large
+            ),
             QUEUES_SHOWN,
         ),
         f"{trim}    shortens the first; set streams: {{events: {{maxLen: 1000}}}} in the queue "
@@ -125,7 +133,7 @@ def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
     older = [queue for queue in queues if queue.older]
     if not older:
-        return _none(facts, queues, "has keys of an older BullMQ")
+        return _no_queue_affected(facts, queues, "has keys of an older BullMQ")
     return warned(
         joined((f"{queue.queue}: {', '.join(queue.older)}" for queue in older), QUEUES_SHOWN),
         "before BullMQ 6, resume and drain these queues with the BullMQ that wrote them",
@@ -146,7 +154,7 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     steps = (
         f"{release} to {releases.defects(release)[0].better}" for release in sorted(by_release)
     )
-    seen = (
+    evidence = (
         f"BullMQ {release} ({listed(names, QUEUES_SHOWN)}): "
         + "; ".join(
             f"{defect.what} [{defect.reference}]"
@@ -155,51 +163,56 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
         for release, names in sorted(by_release.items())
     )
     return warned(
-        joined(seen, QUEUES_SHOWN),
+        joined(evidence, QUEUES_SHOWN),
         f"upgrade BullMQ {', '.join(steps)} or newer. Until then, restart the workers after each "
         "restart of the server",
     )
 
 
 def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement:
-    """Judge queues without a known defect: only a recorded release can show that."""
+    """Judge queues with no known BullMQ defect. A pass needs every queue's BullMQ version."""
     if any(releases.defects(queue.release) for queue in queues):
         number(facts, "connected_slaves")  # raises if it is not known whether Sentinels matter
-    judged = _none(facts, queues, "was last opened by a BullMQ with such a defect")
-    if silent := [str(queue.queue) for queue in queues if not queue.release]:
-        seen = f"no release of BullMQ for Node is recorded for {listed(silent, QUEUES_SHOWN)}"
-        return not_applicable(seen, "compare the workers' release with docs/decisions/checks.md")
-    return judged
+    judgement = _no_queue_affected(facts, queues, "was last opened by a BullMQ with such a defect")
+    if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
+        evidence = (
+            f"no release of BullMQ for Node is recorded for {listed(unversioned, QUEUES_SHOWN)}"
+        )
+        return not_applicable(
+            evidence, "compare the workers' release with docs/decisions/checks.md"
+        )
+    return judgement
 
 
-def _none(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:
+def _no_queue_affected(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:
     require_all_queues(facts)
     return passed(f"none of {len(queues)} queues {what}" if queues else "no queues found")
 
 
 def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    seen = known(facts.sample, facts.commands.redis("acl", "whoami"))
+    sample = known(facts.sample, facts.commands.redis("acl", "whoami"))
     limit = memory_limit(facts)
-    strays = (
-        f"{seen.stray} of {seen.looked_at} sampled keys, of {seen.total}, belong to no queue and "
-        f"never expire: about {human_bytes(seen.stray_bytes)}"
+    evidence = (
+        f"{sample.stray} of {sample.looked_at} sampled keys, of {sample.total}, belong to no queue "
+        f"and never expire: about {human_bytes(sample.stray_bytes)}"
     )
-    if percent(seen.stray_bytes, limit) <= STRAY_SHARE:
+    if percent(sample.stray_bytes, limit) <= STRAY_SHARE:
         if facts.coverage.failures:  # a database is missing from the sample
             require_all_queues(facts)
-        if seen.looked_at >= seen.total:
-            return passed(strays)
-        # A few large keys escape any sample, but not the server's own count of bytes.
-        rest = number(facts, "used_memory_dataset") - seen.other_bytes
-        if percent(rest, limit) <= STRAY_SHARE:
-            return passed(strays)
+        if sample.looked_at >= sample.total:
+            return passed(evidence)
+        # A sample can miss a few large keys, so compare it with used_memory_dataset.
+        unexplained_bytes = number(facts, "used_memory_dataset") - sample.other_bytes
+        if percent(unexplained_bytes, limit) <= STRAY_SHARE:
+            return passed(evidence)
         return unknown(
-            f"{strays}; but the sample does not account for {human_bytes(rest)} of the data",
+            f"{evidence}; but the sample does not account for {human_bytes(unexplained_bytes)} of "
+            "the data",
             "redis-cli --memkeys    reads all keys, and names the largest",
         )
     return warned(
-        f"{strays} of {human_bytes(limit)}; for example {', '.join(seen.examples)}",
+        f"{evidence} of {human_bytes(limit)}; for example {', '.join(sample.examples)}",
         "set an expiry on cached keys (SET … EX), or keep them on another server",
     )
 
@@ -265,4 +278,4 @@ BULLMQ = (
         warn=Severity.MINOR,
     ),
 )
-"""In the order they are shown."""
+"""The BullMQ checks, in display order."""

@@ -1,4 +1,4 @@
-"""What a check is, and access to the facts: a fact that is missing makes a check unknown."""
+"""The `Check` type, and accessors for facts that raise `UndecidedError` if a fact is missing."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -23,7 +23,7 @@ Fact = TypeVar("Fact")
 
 
 WRITING = "add --write: it writes only below sturdis:verify, and cleans up"
-"""What to type where a test was not tried because it writes."""
+"""The advice for a test that was skipped because it would write."""
 
 
 NO_QUEUE = "no BullMQ queue was found on this server"
@@ -36,30 +36,30 @@ class Judgement(Struct, frozen=True):
     seen: str
     do: str = ""
     problem: str = ""
-    """Replaces the check's own, where more is known."""
+    """A more specific headline than `Check.problem`; empty keeps that one."""
     why: str = ""
-    """Likewise."""
+    """A more specific explanation than `Check.why`; empty keeps that one."""
 
 
 class Check(Struct, frozen=True):
-    """A promise, and the function that judges whether it is kept."""
+    """A requirement on the server (`promise`), and the function that judges whether it holds."""
 
     id: str
     promise: str
     why: str
     judge: Callable[[Spec, ServerFacts], Judgement]
     problem: str
-    """What is wrong where the promise is not kept."""
+    """The headline of a warning or failure."""
     fail: Severity | None = None
-    """The severity that `doctor` gives a failure; None: it does not report one."""
+    """The severity that `doctor` gives a failure; None if `doctor` does not report it."""
     warn: Severity | None = None
-    """The same for a warning."""
+    """The severity that `doctor` gives a warning; None if `doctor` does not report it."""
     settings: tuple[str, ...] = ()
     """The settings that `judge` reads; only declared ones are requested from the server."""
 
 
 class UndecidedError(Exception):
-    """A fact that the check needs is missing; `judgement` is the result instead."""
+    """A fact that the check needs is missing. `judgement` becomes the check's result."""
 
     def __init__(self, judgement: Judgement) -> None:
         super().__init__(judgement.seen)
@@ -72,7 +72,7 @@ def passed(seen: str) -> Judgement:
 
 
 def warned(seen: str, do: str) -> Judgement:
-    """Return a warning: the promise is kept, but at risk."""
+    """Return a warning: the requirement is met, but at risk."""
     return Judgement(Verdict.WARN, seen, do)
 
 
@@ -82,22 +82,25 @@ def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement
 
 
 def unknown(reason: str, do: str) -> Judgement:
-    """Return that there is no evidence either way."""
+    """Return an unknown result: there is no evidence either way."""
     return Judgement(Verdict.UNKNOWN, reason, do)
 
 
 def unseen(fact: Unseen, do: str) -> Judgement:
-    """Return that a fact is missing; `do` finds out why, unless nobody asked for a write."""
+    """Return the result for a missing fact: unknown, with the advice `do`.
+
+    If a write test was merely skipped, it is "not applicable", with the advice to add `--write`.
+    """
     return not_applicable(fact.reason, WRITING) if fact == NOT_TRIED else unknown(fact.reason, do)
 
 
 def not_applicable(reason: str, do: str) -> Judgement:
-    """Return that there is nothing to check, or nothing that can be seen from here."""
+    """Return a "not applicable" result: nothing to check, or nothing visible from here."""
     return Judgement(Verdict.NOT_APPLICABLE, reason, do)
 
 
 def known(fact: Fact | Unseen | NotVisible, do: str) -> Fact:
-    """Return `fact` itself.
+    """Return `fact` if it was observed. `do` is the advice in case it was not.
 
     Raises:
         UndecidedError: It is missing.
@@ -110,7 +113,7 @@ def known(fact: Fact | Unseen | NotVisible, do: str) -> Fact:
 
 
 def in_cluster(facts: ServerFacts) -> ClusterFacts:
-    """Return the facts about the deployment in a cluster.
+    """Return the facts about the Kubernetes deployment.
 
     Raises:
         UndecidedError: The server was not reached through a cluster.
@@ -122,15 +125,15 @@ def in_cluster(facts: ServerFacts) -> ClusterFacts:
 
 
 def known_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
-    """Return an object of the cluster.
+    """Return the manifest of a live Kubernetes object.
 
     Raises:
         UndecidedError: It could not be read, or does not exist, which is a failure.
     """
-    found = known(live, "get permission to read it, then run this again")
-    if found is None:
+    manifest = known(live, "get permission to read it, then run this again")
+    if manifest is None:
         raise UndecidedError(failed(f"{ref} does not exist", do))
-    return found
+    return manifest
 
 
 def info(facts: ServerFacts, field: str) -> str:
@@ -152,7 +155,7 @@ def number(facts: ServerFacts, field: str) -> int:
     """Return one field of INFO that is a whole number.
 
     Raises:
-        UndecidedError: INFO was refused, has no such field, or something else in it.
+        UndecidedError: INFO was refused, or the field is missing or is not a number.
     """
     value = info(facts, field)
     if not value.isascii() or not value.isdigit():
@@ -168,7 +171,7 @@ def is_dragonfly(facts: ServerFacts) -> bool:
 
 
 def require_forks(facts: ServerFacts) -> None:
-    """Return if the server forks to write its data.
+    """Skip the check unless the server forks to persist its data.
 
     Raises:
         UndecidedError: It is a Dragonfly.
@@ -192,10 +195,10 @@ def memory_limit(facts: ServerFacts) -> int:
 
 
 def is_cache(facts: ServerFacts) -> bool:
-    """Return whether the server is taken for a cache: it evicts keys, and no queue was found.
+    """Return whether the server looks like a cache: it evicts keys, and has no queue.
 
-    One that a spec describes, or that is empty, may be about to get its first queue. Only a
-    complete search shows that there is none.
+    A server that is empty or has a spec is not a cache, since it may be about to get its first
+    queue. The search for queues must have been complete.
     """
     if not (facts.may_be_cache and facts.coverage.is_complete):
         return False
@@ -207,33 +210,35 @@ def is_cache(facts: ServerFacts) -> bool:
 
 
 def require_queues(facts: ServerFacts) -> None:
-    """Return if the server is not a cache.
+    """Skip the check if the server is only a cache.
 
     Raises:
-        UndecidedError: It is one, where the check makes no sense.
+        UndecidedError: The server evicts keys and has no queue.
     """
     if is_cache(facts):
-        look = facts.commands.redis("config", "get", "maxmemory-policy")
-        raise UndecidedError(not_applicable(f"{NO_QUEUE}, and it evicts keys as a cache", look))
+        show_policy = facts.commands.redis("config", "get", "maxmemory-policy")
+        raise UndecidedError(
+            not_applicable(f"{NO_QUEUE}, and it evicts keys as a cache", show_policy)
+        )
 
 
 def require_all_queues(facts: ServerFacts) -> None:
-    """Return if the search for queues was complete, as any pass about all queues needs.
+    """Make the check unknown unless the search for queues was complete.
 
     Raises:
         UndecidedError: There may be more queues.
     """
     if not facts.coverage.is_complete:
-        again = facts.commands.sturdis("verify")
-        do = f"from a machine nearer to the server, or with more rights: {again}"
+        verify = facts.commands.sturdis("verify")
+        do = f"from a machine nearer to the server, or with more rights: {verify}"
         raise UndecidedError(unknown(f"there may be more queues: {facts.coverage}", do))
 
 
 def require_append_only(facts: ServerFacts) -> None:
-    """Return if the server keeps an append-only file.
+    """Skip the check unless the AOF is enabled.
 
     Raises:
-        UndecidedError: It keeps none, or that is not known.
+        UndecidedError: The AOF is off, or INFO does not say.
     """
     if info(facts, "aof_enabled") == "0":
         do = facts.commands.redis("config", "get", "appendonly")

@@ -1,4 +1,4 @@
-"""Checks on the deployment's objects in a cluster: pod, claim, Service and monitoring."""
+"""Checks on the deployment's Kubernetes objects: pod, PVC, Service and monitoring."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -41,7 +41,7 @@ from sturdis.verify.checks.check import (
 from sturdis.verify.checks.monitor import describe_selector, judge_selection, matches
 
 SHOWN_DIFFERENCES = 3
-"""Differences that a message names; further ones are counted."""
+"""Maximum number of differences that a message names; the rest are counted."""
 
 
 def _pod(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -55,14 +55,14 @@ def _pod(spec: Spec, facts: ServerFacts) -> Judgement:
         )
     if not is_ready(pod):
         return _not_ready(spec, cluster)
-    seen = f"{name} is Running and Ready on {pod['spec'].get('nodeName', 'no node')}"
+    evidence = f"{name} is Running and Ready on {pod['spec'].get('nodeName', 'no node')}"
     if restarted := dict(_restarted(status)):
         do = cluster.commands.kubectl("logs", name, "-c", next(iter(restarted)), "--previous")
-        return warned("; ".join((seen, *restarted.values())), do)
+        return warned("; ".join((evidence, *restarted.values())), do)
     if _is_outdated(spec, cluster):
         do = cluster.commands.kubectl("rollout", "status", f"statefulset/{spec.name}")
-        return warned(f"{seen}; a newer revision has not been rolled out yet", do)
-    return passed(f"{seen}, never restarted")
+        return warned(f"{evidence}; a newer revision has not been rolled out yet", do)
+    return passed(f"{evidence}, never restarted")
 
 
 def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
@@ -83,11 +83,11 @@ def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
         for status in troubles.container_statuses(pod)
         if not status.get("ready")
     ]
-    seen = f"{name} is {phase}; not ready: {', '.join(waiting) or 'the pod'}"
-    return failed(seen, cluster.commands.kubectl("describe", "pod", name))
+    evidence = f"{name} is {phase}; not ready: {', '.join(waiting) or 'the pod'}"
+    return failed(evidence, cluster.commands.kubectl("describe", "pod", name))
 
 
-def _end(terminated: Manifest) -> str:
+def _describe_exit(terminated: Manifest) -> str:
     return f"{terminated.get('reason', 'its end')} (status {terminated.get('exitCode')})"
 
 
@@ -96,7 +96,7 @@ def _restarted(status: Manifest) -> Iterator[tuple[str, str]]:
     for container in status.get("containerStatuses", ()):
         if count := container.get("restartCount", 0):
             last = container.get("lastState", {}).get("terminated", {})
-            why = f", last after {_end(last)} at {last.get('finishedAt')}" if last else ""
+            why = f", last after {_describe_exit(last)} at {last.get('finishedAt')}" if last else ""
             times = "once" if count == 1 else f"{count} times"
             name = container["name"]
             yield name, f"container {name} was restarted {times}{why}"
@@ -117,20 +117,20 @@ def _image(_spec: Spec, facts: ServerFacts) -> Judgement:
     running = {
         container["name"]: container["image"] for container in cluster.pod["spec"]["containers"]
     }
-    others = [
+    mismatched = [
         f"{name} runs {running.get(name, 'nothing')}, not {image}"
         for name, image in wanted.items()
         if running.get(name) != image
     ]
-    loose = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
-    if loose:
-        seen = "; ".join(loose)
+    unpinned = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
+    if unpinned:
+        evidence = "; ".join(unpinned)
         return failed(
-            f"{seen}: without a tag, or with one that moves",
+            f"{evidence}: without a tag, or with one that moves",
             f"set a release in the spec, then {cluster.commands.sturdis('apply')}",
         )
-    if others:
-        return failed("; ".join(others), cluster.commands.sturdis("apply"))
+    if mismatched:
+        return failed("; ".join(mismatched), cluster.commands.sturdis("apply"))
     return passed(", ".join(running.values()))
 
 
@@ -153,12 +153,12 @@ def is_pinned(image: str) -> bool:
 
 def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    drifted, hidden, left_out = [], [], []
+    drifted, unreadable, left_out = [], [], []
     for manifest in cluster.wanted:
         ref = ref_of(manifest)
         live = cluster.live.get(ref)
         if isinstance(live, Unseen):
-            hidden.append(f"{ref}: {live.reason}")
+            unreadable.append(f"{ref}: {live.reason}")
         elif isinstance(live, NotVisible):
             left_out.append(f"{ref}: {live.reason}")
         elif live is None:
@@ -167,26 +167,31 @@ def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
             left_out.append(f"{ref}: not made by Sturdis")
         else:
             wanted = objects.for_helm(manifest) if owners.helm_release(live) else manifest
-            found = manifests.drift(wanted, live)
-            drifted += [f"{ref}: {difference}" for difference in found]
+            differences = manifests.drift(wanted, live)
+            drifted += [f"{ref}: {difference}" for difference in differences]
     if drifted:
-        return failed(_first(drifted), cluster.commands.sturdis("apply"))
-    if hidden:
-        return unknown("; ".join(hidden), "get permission to read them, then run this again")
+        return failed(_summarize_drift(drifted), cluster.commands.sturdis("apply"))
+    if unreadable:
+        return unknown("; ".join(unreadable), "get permission to read them, then run this again")
     skipped = f"; not compared: {'; '.join(left_out)}" if left_out else ""
-    which = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
-    return passed(f"{len(cluster.wanted) - len(left_out)} objects match the spec{which}{skipped}")
+    for_environment = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
+    return passed(
+        f"{len(cluster.wanted) - len(left_out)} objects match the spec{for_environment}{skipped}"
+    )
 
 
 def by_git(do: str, spec: Spec, facts: ServerFacts) -> str:
-    """Return advice with `render` for `apply`, which refuses what Argo CD or Flux keeps."""
+    """Replace `apply` with `render` in advice if Argo CD or Flux manages the deployment.
+
+    `apply` refuses to change such a deployment.
+    """
     if facts.cluster is None:
         return do
     live = facts.cluster.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     if not isinstance(live, dict) or not owners.git_keeper(live, ()):
         return do
     commands = facts.cluster.commands
-    # The tree has all environments.
+    # The rendered tree covers all environments, so the command names none.
     render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
     return do.replace(commands.sturdis("apply"), f"{render}    and commit the result")
 
@@ -197,8 +202,8 @@ def _is_ours(namespace: Manifest) -> bool:
     return labels.get(metadata.MANAGED_BY) == metadata.MANAGER or owners.is_ours(namespace)
 
 
-def _first(drifted: list[str]) -> str:
-    """Join the first few; annotations, which follow from other fields, come last."""
+def _summarize_drift(drifted: list[str]) -> str:
+    """Join the first few differences. Annotations come last, as they derive from other fields."""
     drifted.sort(key=lambda difference: ".annotations" in difference)
     return units.joined(drifted, SHOWN_DIFFERENCES)
 
@@ -232,7 +237,7 @@ POD_CHECKS = (
 
 
 ANSWERS = ("PONG", "NOAUTH", "LOADING", "MISCONF", "BUSY")
-"""Beginnings of replies that show that the server was reached; other checks judge the reply."""
+"""Reply prefixes that prove that the server was reached. Other checks judge the reply."""
 
 
 def _claim(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -245,8 +250,8 @@ def _claim(spec: Spec, facts: ServerFacts) -> Judgement:
     if phase != "Bound":
         return failed(f"{name} is {phase}, with class {storage_class}", do)
     if storage_class != (wanted := specs.storage_class(spec) or storage_class):
-        seen = f"{name} has class {storage_class}, not {wanted}"
-        return failed(seen, f"set storage.class: {storage_class} in the spec, or move the data")
+        evidence = f"{name} has class {storage_class}, not {wanted}"
+        return failed(evidence, f"set storage.class: {storage_class} in the spec, or move the data")
     return _claim_size(spec, claim, cluster)
 
 
@@ -260,25 +265,26 @@ def _claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Judgement
     requested = _bytes(claim["spec"]["resources"]["requests"]["storage"])
     size = _bytes(claim["status"].get("capacity", {}).get("storage", "0"))
     storage_class = manifests.class_of(claim) or "none"
-    seen = f"{name} is Bound, {units.human_bytes(size)} of class {storage_class}"
+    evidence = f"{name} is Bound, {units.human_bytes(size)} of class {storage_class}"
     if size < requested:
         conditions = "; ".join(
             f"{condition['type']}: {condition.get('message', '')}".rstrip(": ")
             for condition in claim["status"].get("conditions", ())
         )
-        seen += f"; growing to {units.human_bytes(requested)}"
-        seen += f" ({conditions})" if conditions else ""
+        evidence += f"; growing to {units.human_bytes(requested)}"
+        evidence += f" ({conditions})" if conditions else ""
         judge = warned if size >= wanted else failed
         describe = cluster.commands.kubectl("describe", "pvc", name)
-        return judge(seen, f"{describe}    shows how far it is")
+        return judge(evidence, f"{describe}    shows how far it is")
     if size < wanted:
         return failed(
-            f"{seen}; the spec says {units.human_bytes(wanted)}", cluster.commands.sturdis("grow")
+            f"{evidence}; the spec says {units.human_bytes(wanted)}",
+            cluster.commands.sturdis("grow"),
         )
     if requested > wanted:
-        seen += f"; the spec says {units.human_bytes(wanted)}, and a claim cannot shrink"
-        return warned(seen, f"set storage.size: {units.canonical_bytes(requested)} in the spec")
-    return passed(seen)
+        evidence += f"; the spec says {units.human_bytes(wanted)}, and a claim cannot shrink"
+        return warned(evidence, f"set storage.size: {units.canonical_bytes(requested)} in the spec")
+    return passed(evidence)
 
 
 def _bytes(quantity: str) -> int:
@@ -296,24 +302,27 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     wanted = objects.served_port(spec, service)
     is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT
     proxy = workload_ref(spec)
-    behind = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
-    if wrong := _misrouting(service, behind["spec"].get("template", behind), wanted):
-        return failed(f"service {spec.name}{wrong}", apply)
+    backend = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
+    if problem := _misrouting(service, backend["spec"].get("template", backend), wanted):
+        return failed(f"service {spec.name}{problem}", apply)
     if service["spec"].get("clusterIP") == "None":
-        seen = "is headless: clients keep the address of a deleted pod"
+        evidence = "is headless: clients keep the address of a deleted pod"
         do = cluster.commands.kubectl("describe", "service", spec.name)
-        return warned(f"service {spec.name} {seen}", do)
+        return warned(f"service {spec.name} {evidence}", do)
     if is_proxied:
-        return _proxy(spec, behind, cluster.commands.kubectl("describe", str(proxy)))
+        return _proxy(spec, backend, cluster.commands.kubectl("describe", str(proxy)))
     name = cluster.pod["metadata"]["name"]
-    seen = f"service {spec.name} leads to port {wanted} of {name}"
+    evidence = f"service {spec.name} leads to port {wanted} of {name}"
     if metadata.has_proxy(spec):
-        return warned(f"{seen}, and not to the master: clients must speak Sentinel", apply)
-    return passed(seen)
+        return warned(f"{evidence}, and not to the master: clients must speak Sentinel", apply)
+    return passed(evidence)
 
 
 def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
-    """Return why a Service's port does not lead to that of a pod, to follow its name; or empty."""
+    """Return why the Service does not route port `wanted` to the pod; empty if it does.
+
+    The text is meant to be appended to the Service's name.
+    """
     if not selects(service, pod):
         selector = service["spec"].get("selector") or {}
         return f": its selector {_as_text(selector)} does not match the pod's labels"
@@ -329,12 +338,12 @@ def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
 def _proxy(spec: Spec, workload: Manifest, do: str) -> Judgement:
     ready, wanted = manifests.ready_pods(workload)
     wanted = wanted if spec.proxy.every_node else spec.proxy.replicas
-    seen = f"service {spec.name} leads to the proxy: {ready} of {wanted} pods ready"
+    evidence = f"service {spec.name} leads to the proxy: {ready} of {wanted} pods ready"
     if ready == 0:
-        return failed(seen, do)
+        return failed(evidence, do)
     if ready < wanted and spec.proxy.every_node:
-        seen += "; clients on the other nodes cannot connect"
-    return warned(seen, do) if ready < wanted else passed(seen)
+        evidence += "; clients on the other nodes cannot connect"
+    return warned(evidence, do) if ready < wanted else passed(evidence)
 
 
 def _placement(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -343,10 +352,10 @@ def _placement(_spec: Spec, facts: ServerFacts) -> Judgement:
     nodes = known(cluster.nodes, show)
     if crowded := placement.quorum_on_one_node(nodes, cluster.commands):
         return warned(*crowded)
-    seen = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
+    evidence = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
     if len(nodes) < metadata.SERVERS:
         return unknown(f"only {len(nodes)} of {metadata.SERVERS} pods have a node", show)
-    return passed(seen)
+    return passed(evidence)
 
 
 def _pod_port(pod: Manifest, port: int | str) -> int | None:
@@ -372,18 +381,22 @@ def _address(spec: Spec, facts: ServerFacts) -> Judgement:
     ping = cluster.commands.kubectl(
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )
-    seen, own = cluster.from_another_pod, cluster.from_its_own_pod
-    if isinstance(seen, Unseen):
-        reply = f"; {host} answers its own pod: {own.reply}" if isinstance(own, PingFromPod) else ""
-        if seen != NOT_TRIED:
-            return unknown(seen.reason + reply, ping)
+    from_other, from_own = cluster.from_another_pod, cluster.from_its_own_pod
+    if isinstance(from_other, Unseen):
+        reply = (
+            f"; {host} answers its own pod: {from_own.reply}"
+            if isinstance(from_own, PingFromPod)
+            else ""
+        )
+        if from_other != NOT_TRIED:
+            return unknown(from_other.reason + reply, ping)
         verify = cluster.commands.sturdis("verify")
-        again = f"{verify}    without --read-only starts a pod to test it"
-        return not_applicable(seen.reason + reply, again)
-    where = f"{host} ({seen.resolved})" if seen.resolved else host
-    if seen.reply.startswith(ANSWERS):
-        return passed(f"{where} answers another pod: {seen.reply}")
-    return failed(f"PING from another pod to {where}: {seen.reply}", ping)
+        advice = f"{verify}    without --read-only starts a pod to test it"
+        return not_applicable(from_other.reason + reply, advice)
+    where = f"{host} ({from_other.resolved})" if from_other.resolved else host
+    if from_other.reply.startswith(ANSWERS):
+        return passed(f"{where} answers another pod: {from_other.reply}")
+    return failed(f"PING from another pod to {where}: {from_other.reply}", ping)
 
 
 def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -392,7 +405,7 @@ def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
     enable += cluster.commands.sturdis("apply")
     if not spec.monitoring.service_monitor:
         return not_applicable("the spec says serviceMonitor: false", enable)
-    ref = next((item for item in cluster.live if item.kind == SERVICE_MONITOR), None)
+    ref = next((candidate for candidate in cluster.live if candidate.kind == SERVICE_MONITOR), None)
     if ref is None:
         return not_applicable("the spec has no ServiceMonitor", enable)
     live = cluster.live[ref]
@@ -406,12 +419,12 @@ def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
 def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
     """Judge each step from a Prometheus through the monitor and a Service to the pod."""
     services = known(cluster.services, cluster.commands.kubectl("get", "services"))
-    looks_in = monitor["spec"].get("namespaceSelector", {})
-    if not looks_in.get("any") and spec.namespace not in (
-        looks_in.get("matchNames") or [spec.namespace]
+    namespace_selector = monitor["spec"].get("namespaceSelector", {})
+    if not namespace_selector.get("any") and spec.namespace not in (
+        namespace_selector.get("matchNames") or [spec.namespace]
     ):
-        seen = f"{ref} looks only in namespace {', '.join(looks_in['matchNames'])}"
-        return failed(seen, cluster.commands.sturdis("apply"))
+        evidence = f"{ref} looks only in namespace {', '.join(namespace_selector['matchNames'])}"
+        return failed(evidence, cluster.commands.sturdis("apply"))
     selected = [service for service in services if _is_monitored(monitor, service)]
     if not selected:
         labels = describe_selector(monitor["spec"].get("selector", {}))
@@ -439,14 +452,16 @@ def _monitored_ports(
             port.get("name", ""): port.get("targetPort", port["port"])
             for port in service["spec"].get("ports", ())
         }
-        found = [name for name in names if _pod_port(cluster.pod, ports.get(name, "")) is not None]
-        if found and selects(service, cluster.pod):
-            monitored = f"{ref} finds port {found[0]} of the pod"
+        reachable = [
+            name for name in names if _pod_port(cluster.pod, ports.get(name, "")) is not None
+        ]
+        if reachable and selects(service, cluster.pod):
+            monitored = f"{ref} finds port {reachable[0]} of the pod"
             return passed(f"{monitored} through service {service['metadata']['name']}")
     shown = ", ".join(service["metadata"]["name"] for service in services)
     wanted = ", ".join(names) or "(none)"
-    seen = f"{ref} selects service {shown}, where no port {wanted} leads to the pod"
-    return failed(seen, cluster.commands.sturdis("apply"))
+    evidence = f"{ref} selects service {shown}, where no port {wanted} leads to the pod"
+    return failed(evidence, cluster.commands.sturdis("apply"))
 
 
 PLACEMENT = Check(
@@ -495,4 +510,4 @@ CLUSTER = (
         fail=Severity.MINOR,
     ),
 )
-"""In the order they are shown."""
+"""The Kubernetes checks, in display order."""

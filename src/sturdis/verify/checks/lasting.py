@@ -1,4 +1,4 @@
-"""Checks on whether the server would start again as it runs now."""
+"""Checks on whether a restart would keep the server's current settings and data."""
 
 from collections.abc import Mapping
 
@@ -39,21 +39,21 @@ from sturdis.verify.checks.settings import (
 def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     folder = facts.commands.redis("config", "get", "dir")
-    found = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
-    beside = [one for one in neighbours(facts) if one.files != ()]
-    for one in beside:
-        if one.files:
-            files = " and ".join(one.files)
-            return failed(f"{one.name} writes the same files: {files}", _to_own_folder(facts))
-    if beside:
-        seen = f"{beside[0].name} runs there too, and does not say which files it writes"
-        return warned(seen, _to_own_folder(facts))
+    all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
+    sharing = [neighbour for neighbour in neighbours(facts) if neighbour.files != ()]
+    for neighbour in sharing:
+        if neighbour.files:
+            files = " and ".join(neighbour.files)
+            return failed(f"{neighbour.name} writes the same files: {files}", _to_own_folder(facts))
+    if sharing:
+        evidence = f"{sharing[0].name} runs there too, and does not say which files it writes"
+        return warned(evidence, _to_own_folder(facts))
     if has_our_file(facts) and not isinstance(facts.machine, Unseen):
         return passed("it starts in no folder that is in use")
     known(facts.machine, f"{folder}    names its folder")
     _require_folder(facts)
-    if isinstance(found, NotVisible):
-        return not_applicable(found.reason, f"as root, {facts.commands.sturdis('verify')}")
+    if isinstance(all_neighbours, NotVisible):
+        return not_applicable(all_neighbours.reason, f"as root, {facts.commands.sturdis('verify')}")
     return passed("no other server writes there")
 
 
@@ -67,7 +67,7 @@ def _require_folder(facts: ServerFacts) -> None:
 
 
 def _without_start_script(facts: ServerFacts) -> Judgement | None:
-    """Judge a pod that was not seen to run the spec's start script; None: it was, or is no pod."""
+    """Return an unknown result for a pod that may not run the spec's start script, else None."""
     if facts.guarded or facts.cluster is None:
         return None
     return unknown(
@@ -95,14 +95,15 @@ def _loaded(_spec: Spec, facts: ServerFacts) -> Judgement:
         guarded = passed("the guard refuses to start it without them")
         return _without_start_script(facts) or guarded
     folder = facts.commands.redis("config", "get", "dir")
-    here = known(facts.machine, f"{folder}    names its folder")
+    machine = known(facts.machine, f"{folder}    names its folder")
     _require_folder(facts)
-    old = known(here.old_snapshot, f"as root, {facts.commands.sturdis('verify')}")
-    if old is None or not old.is_left_out:
+    old_snapshot = known(machine.old_snapshot, f"as root, {facts.commands.sturdis('verify')}")
+    if old_snapshot is None or not old_snapshot.is_left_out:
         return passed("its append-only file did not begin empty beside a snapshot")
     return failed(
-        f"its append-only file began empty beside {old.path}, which has keys and was not loaded",
-        f"{old.keep}    at once: the next snapshot replaces it\n"
+        f"its append-only file began empty beside {old_snapshot.path}, which has keys and was not "
+        "loaded",
+        f"{old_snapshot.keep}    at once: the next snapshot replaces it\n"
         "to get its keys back: stop the server, move its append-only file to another folder, put "
         "the copy back in the place of the snapshot, and start with `appendonly no`; what was "
         "written since is only in that folder then",
@@ -111,17 +112,17 @@ def _loaded(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _append_only(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_append_only(facts)
-    if judged := _by_its_start(facts):
-        return _by_its_changes(facts) or judged
+    if judgement := _judge_by_startup(facts):
+        return _judge_hidden_changes(facts) or judgement
     if is_on_since_start(facts):
         return passed("it has been on since the server started")
-    look, again = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
+    inspect, verify = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
     if not facts.changes.counted:
-        return not_applicable("its statistics were reset; settings.lasting says more", look)
+        return not_applicable("its statistics were reset; settings.lasting says more", inspect)
     if not is_file_complete(facts):
         return warned(
             "its first rewrite is not complete",
-            f"{look}    shows aof_rewrite_in_progress:0 when it is; then {again}",
+            f"{inspect}    shows aof_rewrite_in_progress:0 when it is; then {verify}",
         )
     if "appendonly" not in _unsaved(facts):
         file = info(facts, "config_file")
@@ -129,12 +130,12 @@ def _append_only(_spec: Spec, facts: ServerFacts) -> Judgement:
     were = "were" if facts.changes.is_certain else "may have been"
     return warned(
         f"settings {were} changed since the server started, and may not be in its configuration",
-        _keep_all(facts),
+        _advice_to_persist(facts),
     )
 
 
-def _by_its_changes(facts: ServerFacts) -> Judgement | None:
-    """Judge a server whose settings cannot be seen, if they were changed."""
+def _judge_hidden_changes(facts: ServerFacts) -> Judgement | None:
+    """Warn if a server that hides its settings has run CONFIG SET; otherwise return None."""
     fields = known(facts.info, facts.commands.redis("info", "server"))
     file, changes = fields.get("config_file"), facts.changes
     reason = hidden_settings(facts)
@@ -149,36 +150,38 @@ def _by_its_changes(facts: ServerFacts) -> Judgement | None:
 
 def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    if judged := _by_its_start(facts):
-        return judged
-    look = facts.commands.redis("info", "commandstats")
-    if "maxmemory-policy" not in _protecting(facts):
-        return not_applicable("memory.policy comes first", look)
+    if judgement := _judge_by_startup(facts):
+        return judgement
+    inspect = facts.commands.redis("info", "commandstats")
+    if "maxmemory-policy" not in _protective_settings(facts):
+        return not_applicable("memory.policy comes first", inspect)
     if info(facts, "aof_enabled") == "1" and _append_only(spec, facts).verdict is Verdict.WARN:
-        return not_applicable("persistence.lasting says how to keep them", look)
+        return not_applicable("persistence.lasting says how to keep them", inspect)
     if not facts.changes.is_certain:
-        return not_applicable("before Redis 7.0, statistics do not tell CONFIG SET from GET", look)
+        return not_applicable(
+            "before Redis 7.0, statistics do not tell CONFIG SET from GET", inspect
+        )
     changed = "some were changed" if facts.changes.counted else "some may have been changed"
     if facts.changes.counted and facts.changes.is_role_only:
         changed = "its role was changed, as in a failover"
     return warned(
         f"{changed}, and only a restart shows what lasts: options of the command that "
         "starts the server override its file",
-        _keep_all(facts),
+        _advice_to_persist(facts),
     )
 
 
-def _keep_all(facts: ServerFacts) -> str:
-    """Return how to keep the settings, and the data if they do not last all the same."""
+def _advice_to_persist(facts: ServerFacts) -> str:
+    """Return advice on persisting the settings, and on a snapshot in case that fails."""
     unsaved = _unsaved(facts)
     keep = f"{how_to_keep(facts, unsaved)}\n" if unsaved else ""
-    return f"{keep}{_snapshot(facts)}; after it, {facts.commands.sturdis('verify')}"
+    return f"{keep}{_advice_to_snapshot(facts)}; after it, {facts.commands.sturdis('verify')}"
 
 
-def _snapshot(facts: ServerFacts) -> str:
-    """Return how a snapshot keeps the data if the append-only file is off after a restart.
+def _advice_to_snapshot(facts: ServerFacts) -> str:
+    """Return advice to run BGSAVE before a restart, in case the AOF is off afterwards.
 
-    It replaces the one before, which may be from another time.
+    BGSAVE overwrites the existing RDB, which may hold other data, so that is copied first.
     """
     keeps = "just before the next restart keeps the data even if the append-only file is off then"
     command = facts.commands.redis("bgsave")
@@ -192,14 +195,17 @@ def _snapshot(facts: ServerFacts) -> str:
     return f"{command if old is None else f'{old.keep} && {command}'}    {keeps}"
 
 
-def _by_its_start(facts: ServerFacts) -> Judgement | None:
-    """Judge a server whose settings are those of its start, or whose start cannot be seen."""
-    look = facts.commands.redis("info", "commandstats")
-    known(facts.info, look)
+def _judge_by_startup(facts: ServerFacts) -> Judgement | None:
+    """Judge a server whose startup settings are known to be in effect, or are not visible.
+
+    Return None if settings may have been changed at run time.
+    """
+    inspect = facts.commands.redis("info", "commandstats")
+    known(facts.info, inspect)
     if reason := hidden_settings(facts):
-        return not_applicable(f"its start cannot be seen: {reason}", look)
+        return not_applicable(f"its start cannot be seen: {reason}", inspect)
     if is_dragonfly(facts):
-        return not_applicable("Dragonfly does not count changes", look)
+        return not_applicable("Dragonfly does not count changes", inspect)
     if has_our_file(facts):
         as_specified = passed("the server starts with the settings of its spec")
         return _without_start_script(facts) or as_specified
@@ -213,8 +219,8 @@ def _by_its_start(facts: ServerFacts) -> Judgement | None:
 def _is_rendered(facts: ServerFacts) -> bool:
     """Return whether a server runs from the files of a rendered deployment.
 
-    Its scripts call CONFIG SET for failovers and for certificates. Whoever reaches it by its
-    address, as `watch` does, has no spec to tell that from.
+    Such a deployment's scripts call CONFIG SET for failovers and certificates, which is harmless. A
+    caller that has only an address, such as `watch`, has no spec to recognise it by.
     """
     config = facts.config if isinstance(facts.config, Mapping) else {}
     files = (IN_A_POD.conf, f"{IN_A_POD.data}/redis.conf")  # sentinels need a writable copy
@@ -224,22 +230,26 @@ def _is_rendered(facts: ServerFacts) -> bool:
 
 
 def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
-    """Return those of the protecting settings that its configuration file does not have."""
+    """Return the job-protecting settings that are not known to be in the configuration file."""
     saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
     if isinstance(saved, NotVisible) or info(facts, "config_file") in CHARTS:
-        return _protecting(facts)
-    return {name: value for name, value in _protecting(facts).items() if saved.get(name) != value}
+        return _protective_settings(facts)
+    return {
+        name: value
+        for name, value in _protective_settings(facts).items()
+        if saved.get(name) != value
+    }
 
 
-def _protecting(facts: ServerFacts) -> Mapping[str, str]:
-    """Return those of the present settings without which a restart could cost jobs."""
+def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
+    """Return the current settings whose loss at a restart could cost jobs."""
     config = known(facts.config, facts.commands.redis("config", "get", "*"))
     values = {
         name: config.get(name) for name in ("appendonly", "dir", "maxmemory", "maxmemory-policy")
     }
     if not is_file_complete(facts):
         del values["appendonly"]
-    if config.get("enable-protected-configs") == "no":  # it is that of the start
+    if config.get("enable-protected-configs") == "no":  # CONFIG SET cannot have changed `dir`
         del values["dir"]
     harmful = ("no", "0")
     return {
@@ -287,4 +297,4 @@ LASTING = (
         settings=("dir", "enable-protected-configs"),
     ),
 )
-"""In the order they are shown."""
+"""The checks on what survives a restart, in display order."""

@@ -22,25 +22,25 @@ def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     )
     setting = known(cluster.node_down_policy, f"{show}    should show {longhorn.STATEFUL_SETS}")
     policy = setting.get("value") or longhorn.NOTHING
-    seen = f"Longhorn's {longhorn.POLICY} is {policy}"
+    evidence = f"Longhorn's {longhorn.POLICY} is {policy}"
     if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
-        notes = (f"{evicted}, and {seen}", network.lost_node_notice(spec))
+        notes = (f"{evicted}, and {evidence}", network.lost_node_notice(spec))
         return passed("; ".join(filter(None, notes)))
-    # Others may rely on what the policy does for Deployments.
+    # Keep the policy's effect on Deployments: other workloads may rely on it.
     wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
     patch = cluster.commands.kubectl(
         "patch", longhorn.RESOURCE, longhorn.POLICY, "--type", "merge",
         "--patch", json.dumps({"value": wanted}), namespace=setting["metadata"]["namespace"],
     )  # fmt: skip
     return failed(
-        f"{evicted}, but stays there: {seen}",
+        f"{evicted}, but stays there: {evidence}",
         f"{patch}    holds for the whole cluster: Longhorn then moves every StatefulSet's pod "
         "that has one of its volumes, also off a node that is only cut off and still writes",
     )
 
 
 def _why_not_longhorn(cluster: ClusterFacts) -> str:
-    """Return why Longhorn's policy is not known to apply to the pod's volume; empty: it does."""
+    """Return why Longhorn's node-down policy may not apply to the volume; empty if it does."""
     if isinstance(cluster.node_down_policy, NotVisible):
         return cluster.node_down_policy.reason
     if not isinstance(cluster.claim, dict):

@@ -1,4 +1,4 @@
-"""Checks on a managed server: its quota, what is up to its provider, and advice that it offers."""
+"""Adapts checks and advice to managed services, and checks their storage quota."""
 
 from collections.abc import Callable, Mapping
 
@@ -34,7 +34,7 @@ OF_THE_MACHINE = frozenset(
         "settings.lasting",
     }
 )  # fmt: skip
-"""Checks on what a provider runs, and its customers neither see nor change."""
+"""Checks on the host, which customers of a managed service can neither see nor change."""
 
 OF_THE_FILE = frozenset(
     {"persistence.appendfsync", "persistence.fsync", "persistence.rewrite", "persistence.write"}
@@ -60,11 +60,11 @@ def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
         return _left_to(provider, f"this is up to {provider.name}")
     if row.id in OF_THE_FILE and provider.persistence != "file":
         return _left_to(provider, f"{provider.name} has no append-only file")
-    own = _OWN_JUDGES.get(row.id)
-    judged = (own and own(provider, facts)) or row.judge(spec, facts)
-    if row.id in OF_THE_FILE and judged.verdict in (Verdict.FAIL, Verdict.WARN):
-        return replace(judged, do=f"ask the support of {provider.name}: the disk is theirs")
-    return judged
+    override = _PROVIDER_JUDGES.get(row.id)
+    judgement = (override and override(provider, facts)) or row.judge(spec, facts)
+    if row.id in OF_THE_FILE and judgement.verdict in (Verdict.FAIL, Verdict.WARN):
+        return replace(judgement, do=f"ask the support of {provider.name}: the disk is theirs")
+    return judgement
 
 
 def _left_to(provider: Provider, reason: str) -> Judgement:
@@ -77,29 +77,34 @@ def _fields(facts: ServerFacts) -> Mapping[str, str]:
 
 def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    none = f"{provider.name} has no append-only file"
+    no_aof = f"{provider.name} has no append-only file"
     if provider.persistence == "built in":
-        return _left_to(provider, f"{none}; by its documentation, {provider.durability}")
+        return _left_to(provider, f"{no_aof}; by its documentation, {provider.durability}")
     if provider.persistence == "file":
         if info(facts, "aof_enabled") == "1":
             return passed("appendonly yes")
-        none = "appendonly no"
+        no_aof = "appendonly no"
     replicas = number(facts, "connected_slaves")
     if not replicas:
         return failed(
-            f"{none}, and no replica is connected",
+            f"{no_aof}, and no replica is connected",
             provider.more_durable,
             problem="one node has the only copy of the jobs",
             why="If it fails or is replaced, every job since its last snapshot is lost, or all.",
         )
-    seen = f"{none}; {replicas} {'replica has' if replicas == 1 else 'replicas have'} the data too"
+    evidence = (
+        f"{no_aof}; {replicas} {'replica has' if replicas == 1 else 'replicas have'} the data too"
+    )
     if provider.persistence == "file":
-        return warned(seen, provider.more_durable)
-    return not_applicable(seen, "a failover can lose the last writes; keep backups as well")
+        return warned(evidence, provider.more_durable)
+    return not_applicable(evidence, "a failover can lose the last writes; keep backups as well")
 
 
 def _release(provider: Provider, facts: ServerFacts) -> Judgement:
-    """Providers number and patch their servers themselves: Redis 7.1.0 is only ElastiCache's."""
+    """Judge a managed server's version. Providers number and patch their builds themselves.
+
+    For example, Redis 7.1.0 exists only on ElastiCache.
+    """
     product, _version = servers.told(known(facts.info, facts.commands.redis("info", "server")))
     version = info(facts, f"{product}_version")
     release = servers.release_of(product, version)
@@ -138,7 +143,7 @@ def _access(provider: Provider, facts: ServerFacts) -> Judgement | None:
     )
 
 
-_OWN_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | None]] = {
+_PROVIDER_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | None]] = {
     "access": _access,
     "memory.maxmemory": _limit,
     "memory.used": _used,
@@ -146,7 +151,7 @@ _OWN_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | None]] =
     "server.defects": _defects,
     "server.version": _release,
 }
-"""Judges that go before a check's own; None leaves the result to that."""
+"""Overrides for managed services, by check id. If one returns None, the normal check runs."""
 
 
 def offered(do: str, facts: ServerFacts) -> str:
@@ -156,10 +161,10 @@ def offered(do: str, facts: ServerFacts) -> str:
         return do
     lines, refused = do.splitlines(), []
     for command in provider.refuses:
-        typed = facts.commands.redis(*command.split())
-        if any(typed in line for line in lines):
+        command_line = facts.commands.redis(*command.split())
+        if any(command_line in line for line in lines):
             refused.append(command.upper())
-            lines = [line for line in lines if typed not in line]
+            lines = [line for line in lines if command_line not in line]
     if refused:
         lines.append(
             f"{provider.name} refuses {' and '.join(refused)}: see its console and metrics, or ask "
@@ -176,13 +181,13 @@ def has_quota(facts: ServerFacts) -> bool:
 def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
     stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
     share = percent(stored, limit)
-    seen = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f} %"
+    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f} %"
     if stored >= limit:
-        return failed(seen, free_storage(facts.commands))
+        return failed(evidence, free_storage(facts.commands))
     if share > USED_WARN:
         nearly = "the plan's quota is nearly used up"
-        return Judgement(Verdict.WARN, seen, free_storage(facts.commands), nearly)
-    return passed(seen)
+        return Judgement(Verdict.WARN, evidence, free_storage(facts.commands), nearly)
+    return passed(evidence)
 
 
 QUOTA = Check(
@@ -197,7 +202,7 @@ QUOTA = Check(
 
 
 def used_up(reply: str) -> Finding:
-    """Return the only finding on a server that refuses commands for want of quota."""
+    """Return the only finding for a server that refuses commands because its quota is used up."""
     return Finding(
         QUOTA.id,
         QUOTA.promise,

@@ -1,4 +1,4 @@
-"""Checks on memory: whether the data fits, and what a rewrite copies besides."""
+"""Checks on memory: whether the data fits, with room for copy-on-write during a rewrite."""
 
 from collections.abc import Mapping
 
@@ -38,15 +38,19 @@ from sturdis.verify.checks.settings import (
 )
 
 LARGEST_SHARE = 75
-"""Per cent of the memory limit above which a rewrite may run out of memory:
-docs/decisions/checks.md#thresholds."""
+"""Percentage of the container's or host's memory above which a rewrite may run out of it.
+
+See docs/decisions/checks.md#thresholds.
+"""
 
 USED_WARN = 80
-"""Per cent of maxmemory; the alert RedisMemoryHigh fires at the same:
-docs/decisions/checks.md#thresholds."""
+"""Percentage of maxmemory in use above which to warn, as the alert RedisMemoryHigh does.
+
+See docs/decisions/checks.md#thresholds.
+"""
 
 USED_FAIL = 95
-"""Per cent of maxmemory: docs/decisions/checks.md#thresholds."""
+"""Percentage of maxmemory in use above which to fail: docs/decisions/checks.md#thresholds."""
 
 RESIDENT_RATIO = "rss_oom_deny_ratio"
 """Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
@@ -62,14 +66,14 @@ LEAVE_CACHE = (
 
 
 def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
-    judged = expect(
+    judgement = expect(
         facts, "maxmemory-policy", "noeviction", accept=lambda value: value == "noeviction"
     )
-    if judged.verdict is Verdict.FAIL and is_cache(facts):
-        return failed(f"{judged.seen}; {NO_QUEUE}", LEAVE_CACHE)
-    if judged.verdict is not Verdict.FAIL:
-        return judged
-    return failed(judged.seen, stop_evictions(spec, facts))
+    if judgement.verdict is Verdict.FAIL and is_cache(facts):
+        return failed(f"{judgement.seen}; {NO_QUEUE}", LEAVE_CACHE)
+    if judgement.verdict is not Verdict.FAIL:
+        return judgement
+    return failed(judgement.seen, stop_evictions(spec, facts))
 
 
 def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
@@ -81,7 +85,8 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
     if not limit or percent(used, limit) <= USED_WARN:
         return change(facts, policy)
     higher = _highest_limit(spec, facts)
-    # It evicts only what expires: a cache, which would fill any limit, and have jobs refused.
+    # A volatile-* policy evicts only keys with a TTL, that is, a cache. With noeviction the cache
+    # would fill any higher limit, and then jobs would be refused.
     spares_jobs = info.get("maxmemory_policy", "").startswith("volatile-")
     has_room = higher > limit and percent(bytes_in_use(facts), higher) <= USED_WARN
     if has_room and not spares_jobs:
@@ -90,12 +95,12 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
             "nothing removes cached keys then, and they fill this limit, too: give them a server "
             "of their own soon"
         )
-    look = facts.commands.sturdis("verify")
+    verify = facts.commands.sturdis("verify")
     grow = more_room(facts, restarting(facts, "give it more memory and raise maxmemory"))
     return (
         f"make room first: {human_bytes(used)} of {human_bytes(limit)} are in use, and a full "
         f"server that may not evict refuses writes. {grow[0].upper()}{grow[1:]}, or "
-        f"move the cache to a server of its own; then {look}    says how to change the policy"
+        f"move the cache to a server of its own; then {verify}    says how to change the policy"
     )
 
 
@@ -125,21 +130,21 @@ def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     limit = memory_limit(facts)
     if is_dragonfly(facts):
-        share, seen = _used_by_dragonfly(facts, limit)
+        share, evidence = _used_by_dragonfly(facts, limit)
     else:
         used = number(facts, "used_memory")
         # A provider's INFO may lack the field; counting those buffers errs on the safe side.
         if facts.provider is None or "mem_not_counted_for_evict" in known(facts.info, ""):
             used -= number(facts, "mem_not_counted_for_evict")
-        share, seen = _share_of(used, limit)
+        share, evidence = _share_of(used, limit)
     if share <= USED_WARN:
-        return passed(seen)
+        return passed(evidence)
     do = facts.commands.sturdis("doctor")
     do += "    shows what uses it, and how to free some; or "
     higher = f"raise {'memory.limit in the spec' if facts.has_spec else 'maxmemory'}"
     is_set_live = not (facts.has_spec or hidden_settings(facts))
     do += more_room(facts, higher if is_set_live else restarting(facts, higher))
-    return failed(seen, do) if share > USED_FAIL else warned(seen, do)
+    return failed(evidence, do) if share > USED_FAIL else warned(evidence, do)
 
 
 def _share_of(used: int, limit: int) -> tuple[float, str]:
@@ -148,45 +153,52 @@ def _share_of(used: int, limit: int) -> tuple[float, str]:
 
 
 def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
-    """Return the share of the nearer limit: it also refuses writes by its resident memory."""
-    share, seen = _share_of(number(facts, "used_memory"), limit)
+    """Return Dragonfly's memory use in percent, and the evidence.
+
+    It refuses writes at maxmemory and also at an RSS limit, so a high RSS counts too.
+    """
+    share, evidence = _share_of(number(facts, "used_memory"), limit)
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if (ratio := float(config.get(RESIDENT_RATIO, "0"))) > 0:
         resident, of_limit = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
         if resident > max(share, USED_WARN):
-            share, seen = resident, f"{seen}; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})"
+            share, evidence = (
+                resident,
+                f"{evidence}; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})",
+            )
     if refused := replies.number(known(facts.info, ""), "oom_rejections"):
-        seen += f"; writes refused since its start: {refused}"
-    return share, seen
+        evidence += f"; writes refused since its start: {refused}"
+    return share, evidence
 
 
 def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_forks(facts)
-    data = memory_limit(facts)
+    maxmemory = memory_limit(facts)
     limit, limited_by = _limit(facts)
-    peak = max(data, number(facts, "used_memory_rss"))
+    peak = max(maxmemory, number(facts, "used_memory_rss"))
     share = percent(peak, limit)
-    seen = (
-        f"maxmemory {human_bytes(data)}, resident {human_bytes(number(facts, 'used_memory_rss'))}, "
-        f"limit {human_bytes(limit)} ({limited_by}): {share:.0f} %"
+    evidence = (
+        f"maxmemory {human_bytes(maxmemory)}, resident "
+        f"{human_bytes(number(facts, 'used_memory_rss'))}, limit {human_bytes(limit)} "
+        f"({limited_by}): {share:.0f} %"
     )
     if share <= LARGEST_SHARE:
-        # INFO has the machine's memory, which proves too little room but never enough.
+        # INFO shows the host's memory, not the container's limit: enough to fail, not to pass.
         known(
             facts.machine, f"compare {human_bytes(peak)} with the limit of the server's container"
         )
-        return passed(seen)
+        return passed(evidence)
     wanted = limit * specs.MAXMEMORY_PERCENT // 100
     do = limit_memory(facts, wanted if facts.has_spec else round_limit(wanted))
-    if data <= wanted:
+    if maxmemory <= wanted:
         do = facts.commands.redis("memory", "purge")
         do += "; if that frees too little, it holds more memory than its data: "
         do += safe_restart(facts)
-    return failed(seen, do) if peak > limit else warned(seen, do)
+    return failed(evidence, do) if peak > limit else warned(evidence, do)
 
 
 def raise_limit(spec: Spec, facts: ServerFacts) -> str:
-    """Return how to raise maxmemory as far as a rewrite still has room."""
+    """Return advice to raise maxmemory as far as leaves room for a rewrite."""
     higher = _highest_limit(spec, facts)
     if higher <= number(facts, "maxmemory") or percent(bytes_in_use(facts), higher) > USED_FAIL:
         what = "memory.limit in the spec" if facts.has_spec else "maxmemory"
@@ -195,39 +207,43 @@ def raise_limit(spec: Spec, facts: ServerFacts) -> str:
 
 
 def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
-    """Return the highest maxmemory that leaves room for a rewrite; 0: not known.
+    """Return the highest maxmemory that leaves room for a rewrite; 0 if unknown.
 
     Without a spec it is at most twice the present one: other programs may need the machine's
     memory.
     """
-    most = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
-    most = most if isinstance(most, int) else 0
+    available = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
+    available = available if isinstance(available, int) else 0
     if facts.has_spec:
-        return min(most, specs.memory_limit(spec)) * LARGEST_SHARE // 100
-    return min(round_limit(most * LARGEST_SHARE // 100), 2 * number(facts, "maxmemory"))
+        return min(available, specs.memory_limit(spec)) * LARGEST_SHARE // 100
+    return min(round_limit(available * LARGEST_SHARE // 100), 2 * number(facts, "maxmemory"))
 
 
 def _limit(facts: ServerFacts) -> tuple[int, str]:
     if isinstance(facts.machine, Machine):
         return known(facts.machine.memory_limit, "cat /proc/meminfo"), facts.machine.limited_by
-    whole = number(facts, "total_system_memory")
-    return whole, "all memory of the machine; a container's limit is not visible from here"
+    host_memory = number(facts, "total_system_memory")
+    return host_memory, "all memory of the machine; a container's limit is not visible from here"
 
 
 def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_forks(facts)
     show = "sysctl vm.overcommit_memory, on the server's machine"
-    here = known(facts.machine, show)
-    mode = known(here.overcommit, show)
+    machine = known(facts.machine, show)
+    mode = known(machine.overcommit, show)
     if mode == ALWAYS_OVERCOMMIT:
         return passed("vm.overcommit_memory 1: a fork is never refused")
-    fork = known(here.commit_room if mode == NEVER_OVERCOMMIT else here.available, show)
+    available = known(machine.commit_room if mode == NEVER_OVERCOMMIT else machine.available, show)
     resident = number(facts, "used_memory_rss")
     peak = max(resident, number(facts, "maxmemory"))
-    need = 2 * peak - resident  # the data still to come, then a child as large as all of it
-    seen = f"vm.overcommit_memory {mode}; a fork at maxmemory needs {human_bytes(need)}, "
-    seen += f"{human_bytes(fork)} is available"
-    return passed(seen) if need <= fork else warned(seen, "sysctl -w vm.overcommit_memory=1")
+    need = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
+    evidence = f"vm.overcommit_memory {mode}; a fork at maxmemory needs {human_bytes(need)}, "
+    evidence += f"{human_bytes(available)} is available"
+    return (
+        passed(evidence)
+        if need <= available
+        else warned(evidence, "sysctl -w vm.overcommit_memory=1")
+    )
 
 
 def _huge_pages(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -294,4 +310,4 @@ MEMORY = (
         settings=("disable-thp",),
     ),
 )
-"""In the order they are shown."""
+"""The memory checks, in display order."""

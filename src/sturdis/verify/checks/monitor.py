@@ -12,7 +12,7 @@ NAME_LABEL = "kubernetes.io/metadata.name"
 """The label in which the API server repeats the name of every namespace."""
 
 SHOWN = 3
-"""Prometheus objects that a message names; further ones are counted."""
+"""Maximum number of Prometheus objects that a message names; the rest are counted."""
 
 
 def matches(selector: Manifest, labels: Mapping[str, str]) -> bool:
@@ -50,49 +50,60 @@ def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) ->
         UndecidedError: The Prometheus objects could not be listed.
     """
     show = cluster.commands.kubectl("get", "prometheuses", "-A", "-o", "yaml", namespace="")
-    found = known(cluster.prometheuses, f"ask somebody who may run {show}")
-    if not found:
+    prometheuses = known(cluster.prometheuses, f"ask somebody who may run {show}")
+    if not prometheuses:
         return warned(
             "the cluster has no Prometheus object, and other collectors are not checked",
             "create a Prometheus, or check that your collector reads ServiceMonitors",
         )
-    results = [_judge_one(one, monitor, namespace, cluster) for one in found]
+    results = [
+        _judge_prometheus(prometheus, monitor, namespace, cluster) for prometheus in prometheuses
+    ]
     for verdict in (Verdict.PASS, Verdict.UNKNOWN):
-        if result := next((one for one in results if one.verdict is verdict), None):
+        if result := next(
+            (judgement for judgement in results if judgement.verdict is verdict), None
+        ):
             return result
-    return failed(units.joined([one.seen for one in results], SHOWN), results[0].do)
+    return failed(units.joined([judgement.seen for judgement in results], SHOWN), results[0].do)
 
 
-def _judge_one(
+def _judge_prometheus(
     prometheus: Manifest, monitor: Manifest, namespace: str, cluster: ClusterFacts
 ) -> Judgement:
-    """Apply the operator's rules, by which a missing selector differs from an empty one."""
-    home, spec = prometheus["metadata"]["namespace"], prometheus.get("spec") or {}
-    name = f"{prometheus['kind']} {home}/{prometheus['metadata']['name']}"
+    """Judge whether one Prometheus selects the monitor.
+
+    In the operator's rules an empty selector matches everything, but a missing one does not.
+    """
+    own_namespace, spec = prometheus["metadata"]["namespace"], prometheus.get("spec") or {}
+    name = f"{prometheus['kind']} {own_namespace}/{prometheus['metadata']['name']}"
     selector = spec.get("serviceMonitorSelector")
     if selector is None:
-        seen = f"{name} has no serviceMonitorSelector, so it selects no monitor"
-        return failed(seen, f"set serviceMonitorSelector in {name}")
+        evidence = f"{name} has no serviceMonitorSelector, so it selects no monitor"
+        return failed(evidence, f"set serviceMonitorSelector in {name}")
     if not matches(selector, monitor["metadata"].get("labels") or {}):
-        seen = f"{name} selects only monitors labelled {describe_selector(selector)}"
+        evidence = f"{name} selects only monitors labelled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
-        return failed(seen, f"add matching labels to `labels` in the spec, then {apply}")
-    places = spec.get("serviceMonitorNamespaceSelector")
+        return failed(evidence, f"add matching labels to `labels` in the spec, then {apply}")
+    namespace_selector = spec.get("serviceMonitorNamespaceSelector")
     widen = f"make serviceMonitorNamespaceSelector of {name} select the namespace {namespace}"
-    if places is None and home != namespace:
+    if namespace_selector is None and own_namespace != namespace:
         return failed(f"{name} looks for monitors only in its own namespace", widen)
     labels = cluster.namespace_labels
-    if isinstance(labels, Unseen) and _keys(places or {}) - {NAME_LABEL}:
+    if isinstance(labels, Unseen) and _keys(namespace_selector or {}) - {NAME_LABEL}:
         show = cluster.commands.kubectl("get", "ns", namespace, "--show-labels", namespace="")
         return unknown(f"{name} selects namespaces by label: {labels.reason}", show)
     visible = {} if isinstance(labels, Unseen) else labels
-    if places and not matches(places, {**visible, NAME_LABEL: namespace}):
+    if namespace_selector and not matches(namespace_selector, {**visible, NAME_LABEL: namespace}):
         return failed(
-            f"{name} looks only in namespaces labelled {describe_selector(places)}", widen
+            f"{name} looks only in namespaces labelled {describe_selector(namespace_selector)}",
+            widen,
         )
     return passed(f"{name} selects it")
 
 
 def _keys(selector: Manifest) -> set[str]:
     expressions = selector.get("matchExpressions") or ()
-    return {*(selector.get("matchLabels") or {}), *(one["key"] for one in expressions)}
+    return {
+        *(selector.get("matchLabels") or {}),
+        *(expression["key"] for expression in expressions),
+    }

@@ -35,7 +35,7 @@ FSYNC_STRENGTH = ("no", "everysec", "always")
 """Values of appendfsync, from the weakest guarantee to the strongest."""
 
 REWRITES_OF_SPACE = 2
-"""Rewrites that should fit on the disk: one, and as much again for what is written meanwhile."""
+"""Wanted free space as a multiple of a rewrite's size, to allow for writes during it."""
 
 EVERY_MINUTE = "* * * * *"
 """The most frequent schedule that Dragonfly takes."""
@@ -45,42 +45,45 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     if is_dragonfly(facts):
         return _only_snapshots(facts)
-    judged = expect(facts, "appendonly", "yes", accept=lambda value: value == "yes")
-    if judged.verdict is not Verdict.FAIL:
-        return judged
+    judgement = expect(facts, "appendonly", "yes", accept=lambda value: value == "yes")
+    if judgement.verdict is not Verdict.FAIL:
+        return judgement
     if isinstance(facts.machine, Machine) and facts.machine.unloaded_file:
-        beside = f"{facts.machine.unloaded_file} was not loaded: jobs that are missing may be there"
-        return failed(f"{judged.seen}; {beside}", judged.do)
+        unloaded = (
+            f"{facts.machine.unloaded_file} was not loaded: jobs that are missing may be there"
+        )
+        return failed(f"{judgement.seen}; {unloaded}", judgement.do)
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
-        nothing = "and no snapshots are taken: any restart loses everything"
-        return failed(f"{judged.seen}, {nothing}", judged.do)
+        no_snapshots = "and no snapshots are taken: any restart loses everything"
+        return failed(f"{judgement.seen}, {no_snapshots}", judgement.do)
     if hidden_settings(facts):
         replicas = number(facts, "connected_slaves")
         if replicas:
-            seen = f"{judged.seen}; {replicas} replicas have the data as well"
-            return warned(seen, judged.do)
-    return judged
+            evidence = f"{judgement.seen}; {replicas} replicas have the data as well"
+            return warned(evidence, judgement.do)
+    return judgement
 
 
 def _only_snapshots(facts: ServerFacts) -> Judgement:
-    """Judge a Dragonfly: what it costs when it is killed."""
+    """Fail a Dragonfly, which has no AOF, and say how much a kill would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     schedule, steps = config.get("snapshot_cron"), []
-    seen = f"snapshot_cron {schedule or 'is not visible'}"
+    evidence = f"snapshot_cron {schedule or 'is not visible'}"
     if schedule == "":
-        seen = "no snapshot_cron"
-        now = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE)
-        steps.append(f"{now}    takes a snapshot every minute")
+        evidence = "no snapshot_cron"
+        set_schedule = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE)
+        steps.append(f"{set_schedule}    takes a snapshot every minute")
         steps.append(f"add --snapshot_cron='{EVERY_MINUTE}' to its start command too")
-        # Another --dbfilename would end that, but the next start would not load today's snapshots.
+        # A fixed --dbfilename would stop the files from piling up, but the next start would then
+        # not load the existing snapshots.
         if "{timestamp}" in config.get("dbfilename", ""):
             steps.append("each snapshot gets new files: delete the older ones, or the disk fills")
     steps.append("keep jobs that must not be lost on a Redis or Valkey with an append-only file")
-    changed = "rdb_changes_since_last_success_save"
-    if not isinstance(facts.info, Unseen) and changed in facts.info:
-        seen += f"; {facts.info[changed]} changes since the last snapshot"
+    changes_field = "rdb_changes_since_last_success_save"
+    if not isinstance(facts.info, Unseen) and changes_field in facts.info:
+        evidence += f"; {facts.info[changes_field]} changes since the last snapshot"
     return failed(
-        f"Dragonfly has none, and loses what it got since its last snapshot; {seen}",
+        f"Dragonfly has none, and loses what it got since its last snapshot; {evidence}",
         "\n".join(steps) + ". " + SAVE_FIRST.format(save=facts.commands.redis("save")),
     )
 
@@ -90,16 +93,17 @@ def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
     strong_enough = FSYNC_STRENGTH[FSYNC_STRENGTH.index(wanted) :]
     if hidden_settings(facts):
         require_append_only(facts)
-    judged = expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
-    if judged.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
+    judgement = expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
+    if judgement.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
         return not_applicable("the append-only file is off", "persistence.appendonly comes first")
-    return judged
+    return judgement
 
 
 def _last_snapshot(facts: ServerFacts) -> Judgement:
     """Judge a Dragonfly, whose rdb_last_bgsave_status ignores SAVE and scheduled snapshots."""
     error = info(facts, "last_error")
-    # A success does not clear the error. Before the first one, last_success_save is the start.
+    # A success does not clear last_error, so compare the times. Until the first success,
+    # last_success_save is the server's start time.
     if not error or number(facts, "last_failed_save") < number(facts, "last_success_save"):
         return passed("the last snapshot succeeded" if error else "no snapshot has failed")
     folder, save = facts.commands.redis("config", "get", "dir"), facts.commands.redis("save")
@@ -116,8 +120,8 @@ def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
     if is_dragonfly(facts):
         return _last_snapshot(facts)
     if (reason := hidden_settings(facts)) and not has_our_file(facts):
-        look = facts.commands.redis("info", "persistence")
-        return not_applicable(f"snapshots are up to who manages the server; {reason}", look)
+        inspect = facts.commands.redis("info", "persistence")
+        return not_applicable(f"snapshots are up to who manages the server; {reason}", inspect)
     rules = setting(facts, "save")
     if not rules:
         return passed("no save rules")
@@ -174,35 +178,35 @@ def _disk(_spec: Spec, facts: ServerFacts) -> Judgement:
     where = f"df -h on the server's machine, for its folder: {folder}    names it"
     require_append_only(facts)
     free = known(known(facts.machine, where).disk_free, where)
-    file = number(facts, "aof_current_size")
+    aof_size = number(facts, "aof_current_size")
     need = max(number(facts, "aof_base_size"), number(facts, "used_memory_dataset"))
-    seen = (
-        f"{units.human_bytes(free)} free; the file has {units.human_bytes(file)}, and a rewrite "
-        f"needs up to {units.human_bytes(need)} more"
+    evidence = (
+        f"{units.human_bytes(free)} free; the file has {units.human_bytes(aof_size)}, and a "
+        f"rewrite needs up to {units.human_bytes(need)} more"
     )
     if free < need:
-        return failed(seen, where)
+        return failed(evidence, where)
     if free < REWRITES_OF_SPACE * need:
-        return warned(seen, where)
-    return passed(seen)
+        return warned(evidence, where)
+    return passed(evidence)
 
 
 def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
-    seen = facts.restarted
-    if seen is None or isinstance(seen, NotVisible):
-        reason = seen.reason if seen else "no restart was requested"
+    result = facts.restarted
+    if result is None or isinstance(result, NotVisible):
+        reason = result.reason if result else "no restart was requested"
         return not_applicable(
             reason, f"{sturdis()} verify --restart, while {sturdis()} up is running"
         )
-    if isinstance(seen, Unseen):
-        again = facts.commands.sturdis("verify", "--restart")
-        return unknown(seen.reason, f"fix that first, then {again}")
-    if isinstance(seen, Refused):
-        return failed(seen.reason, facts.commands.redis("info"))
-    if seen.read != seen.written:
-        lost = f"{seen.marker}: wrote {seen.written!r}, read {seen.read!r} after the restart"
+    if isinstance(result, Unseen):
+        verify = facts.commands.sturdis("verify", "--restart")
+        return unknown(result.reason, f"fix that first, then {verify}")
+    if isinstance(result, Refused):
+        return failed(result.reason, facts.commands.redis("info"))
+    if result.read != result.written:
+        lost = f"{result.marker}: wrote {result.written!r}, read {result.read!r} after the restart"
         return failed(lost, facts.commands.redis("info", "persistence"))
-    return passed(f"{seen.marker} survived; down for {seen.downtime_milliseconds:.0f} ms")
+    return passed(f"{result.marker} survived; down for {result.downtime_milliseconds:.0f} ms")
 
 
 PERSISTENCE = (
@@ -273,4 +277,4 @@ PERSISTENCE = (
         problem="data does not survive a restart",
     ),
 )
-"""In the order they are shown."""
+"""The persistence checks, in display order."""

@@ -21,85 +21,104 @@ from sturdis.verify.checks.check import (
 )
 
 LEAST_SENTINELS = 3
-"""With fewer, the loss of one ends all failovers: most of them must agree."""
+"""Minimum number of sentinels that still have a majority for a failover after losing one."""
 
 
-def _known(facts: ServerFacts) -> SentinelFacts:
+def _sentinel_facts(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
         do = f"{sturdis()} verify redis://SENTINEL:26379"
         raise UndecidedError(not_applicable("no sentinel is known", do))
     return facts.sentinels
 
 
-def _ask(facts: ServerFacts, words: str) -> str:
-    """Return the command that asks the first sentinel."""
-    found = _known(facts)
-    address = found.sentinels[0].address
+def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
+    """Return the shell command that sends a SENTINEL subcommand to the first sentinel."""
+    group = _sentinel_facts(facts)
+    address = group.sentinels[0].address
     if facts.cluster is not None:
-        asked = ("redis-cli", "-p", str(SENTINEL_PORT), "sentinel", words, found.master_name)
-        return facts.cluster.commands.kubectl("exec", address, "-c", "sentinel", "--", *asked)
-    return replace(facts.commands, address=address).redis("sentinel", words, found.master_name)
+        arguments = (
+            "redis-cli",
+            "-p",
+            str(SENTINEL_PORT),
+            "sentinel",
+            subcommand,
+            group.master_name,
+        )
+        return facts.cluster.commands.kubectl("exec", address, "-c", "sentinel", "--", *arguments)
+    return replace(facts.commands, address=address).redis("sentinel", subcommand, group.master_name)
 
 
 def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
-    found = _known(facts)
-    named = {view.master for view in found.sentinels if view.master}
-    if not named:
-        return unknown("no sentinel names a master", _ask(facts, "master"))
-    if len(named) == 1:
-        seen = f"{found.master_name} is {named.pop()}"
-        if silent := [view.address for view in found.sentinels if not view.master]:
-            return unknown(f"{seen}; no answer from {', '.join(silent)}", _ask(facts, "master"))
-        return passed(seen)
-    seen = "; ".join(
-        f"{view.address} names {view.master}" for view in found.sentinels if view.master
+    group = _sentinel_facts(facts)
+    masters = {view.master for view in group.sentinels if view.master}
+    if not masters:
+        return unknown("no sentinel names a master", _sentinel_command(facts, "master"))
+    if len(masters) == 1:
+        evidence = f"{group.master_name} is {masters.pop()}"
+        if silent := [view.address for view in group.sentinels if not view.master]:
+            return unknown(
+                f"{evidence}; no answer from {', '.join(silent)}",
+                _sentinel_command(facts, "master"),
+            )
+        return passed(evidence)
+    evidence = "; ".join(
+        f"{view.address} names {view.master}" for view in group.sentinels if view.master
     )
-    do = f"{_ask(facts, 'master')}    again in 10 s: after a failover they agree within seconds"
-    return failed(seen, do)
+    do = (
+        f"{_sentinel_command(facts, 'master')}    again in 10 s: after a failover they agree "
+        "within seconds"
+    )
+    return failed(evidence, do)
 
 
 def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
-    found = _known(facts)
-    if held := [one.address for one in found.sentinels if one.down_after >= SUSPENDED_DOWN_AFTER]:
+    group = _sentinel_facts(facts)
+    if suspended := [
+        sentinel.address
+        for sentinel in group.sentinels
+        if sentinel.down_after >= SUSPENDED_DOWN_AFTER
+    ]:
         return warned(
-            f"failover is suspended on {', '.join(held)}, as during a change of topology",
+            f"failover is suspended on {', '.join(suspended)}, as during a change of topology",
             "finish that change, or take it back (docs/move-or-scale.md)",
         )
-    silent = [f"{view.address}: {view.trouble}" for view in found.sentinels if view.trouble]
-    alone = [
+    silent = [f"{view.address}: {view.trouble}" for view in group.sentinels if view.trouble]
+    without_quorum = [
         f"{view.address}: {view.agreement}"
-        for view in found.sentinels
+        for view in group.sentinels
         if not view.trouble and not view.agreement.startswith("OK")
     ]
-    able = len(found.sentinels) - len(silent) - len(alone)
-    seen = "; ".join([f"{able} of {len(found.sentinels)} sentinels can", *silent, *alone])
-    do = f"start or connect the others; then {_ask(facts, 'ckquorum')}"
+    able = len(group.sentinels) - len(silent) - len(without_quorum)
+    evidence = "; ".join(
+        [f"{able} of {len(group.sentinels)} sentinels can", *silent, *without_quorum]
+    )
+    do = f"start or connect the others; then {_sentinel_command(facts, 'ckquorum')}"
     if able == 0:
-        return failed(seen, do)
-    if silent or alone:
-        return warned(seen, do)
+        return failed(evidence, do)
+    if silent or without_quorum:
+        return warned(evidence, do)
     if able < LEAST_SENTINELS:
-        return warned(seen, "run three sentinels, each on a machine of its own")
-    return passed(seen)
+        return warned(evidence, "run three sentinels, each on a machine of its own")
+    return passed(evidence)
 
 
 def _replicas(_spec: Spec, facts: ServerFacts) -> Judgement:
-    found = _known(facts)
-    if not any(view.master for view in found.sentinels):
-        return unknown("no sentinel names a master", _ask(facts, "replicas"))
-    troubled = [f"{view.address}: {view.trouble}" for view in found.replicas if view.trouble]
-    able = len(found.replicas) - len(troubled)
-    seen = "; ".join([f"{able} of {len(found.replicas)} replicas can", *troubled])
-    do = _ask(facts, "replicas")
+    group = _sentinel_facts(facts)
+    if not any(view.master for view in group.sentinels):
+        return unknown("no sentinel names a master", _sentinel_command(facts, "replicas"))
+    troubled = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
+    able = len(group.replicas) - len(troubled)
+    evidence = "; ".join([f"{able} of {len(group.replicas)} replicas can", *troubled])
+    do = _sentinel_command(facts, "replicas")
     if able == 0:
-        return failed(seen, do)
-    return warned(seen, do) if troubled else passed(seen)
+        return failed(evidence, do)
+    return warned(evidence, do) if troubled else passed(evidence)
 
 
 def _isolation(_spec: Spec, facts: ServerFacts) -> Judgement:
     if known(facts.password_required, facts.commands.redis("ping")):
         return passed("the servers have a password")
-    name = _known(facts).master_name
+    name = _sentinel_facts(facts).master_name
     return warned(
         f"the servers have no password; the master's name is {name}",
         "give each deployment a password of its own: requirepass and masterauth for its servers, "
@@ -145,4 +164,4 @@ SENTINEL = (
         warn=Severity.MINOR,
     ),
 )
-"""In the order they are shown."""
+"""The Sentinel checks, in display order."""

@@ -34,10 +34,10 @@ from sturdis.verify.checks.settings import (
 )
 
 CLIENTS_WARN = 80
-"""Per cent of maxclients: docs/decisions/checks.md#thresholds."""
+"""Percentage of maxclients in use above which to warn: docs/decisions/checks.md#thresholds."""
 
 CLIENTS_FAIL = 95
-"""Per cent of maxclients: docs/decisions/checks.md#thresholds."""
+"""Percentage of maxclients in use above which to fail: docs/decisions/checks.md#thresholds."""
 
 JUDGED_ELSEWHERE = frozenset(
     {
@@ -52,7 +52,7 @@ FILE_NAMES = ("dbfilename", "appenddirname", "appendfilename")
 
 
 IN_A_CLUSTER = "give each master a replica, which has what its file loses"
-"""How to avoid a defect that the guard prevents elsewhere: `up` runs no cluster."""
+"""The advice for a data-loss defect on a Redis Cluster, where `up`'s guard is not available."""
 
 
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -70,16 +70,19 @@ def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
-    """Return the way to a known release; never a downgrade, which may not read the data."""
+    """Return advice for an unknown release.
+
+    It is never a downgrade, which may not load the data.
+    """
     upgrade = servers.upgrade_for(release)
     if upgrade is None:
         return "keep the server, and upgrade Sturdis to a release that knows it"
-    step = restarting(facts, _run(upgrade))
+    step = restarting(facts, _advice_to_run(upgrade))
     return f"{step}; for a managed server, see its provider's release notes"
 
 
-def _run(release: Release) -> str:
-    """Name one line only: the first patches of a newer line may be vulnerable again."""
+def _advice_to_run(release: Release) -> str:
+    """Advise one release series only: early patches of a newer series may be vulnerable."""
     major, minor, _patch = release.version
     return f"run {release} or a later {major}.{minor}.x"
 
@@ -87,32 +90,34 @@ def _run(release: Release) -> str:
 def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     fields = known(facts.info, facts.commands.redis("info", "server"))
     if other := servers.other_product(fields):
-        return _defects_of_another(other)
+        return _defects_of_other_product(other)
     release = _release(facts)
     if not release.known:
         return unknown(
             f"the defects of {release} are not known", _leave_unknown_line(facts, release)
         )
-    found = servers.of(release.product, release.version)
-    holes = servers.vulnerabilities(release)
-    if not found and not holes:
+    defects = servers.of(release.product, release.version)
+    vulnerabilities = servers.vulnerabilities(release)
+    if not defects and not vulnerabilities:
         return passed("none known")
     harmful = [
-        defect for defect in found if defect.costs_jobs and not (defect.guarded and facts.guarded)
+        defect for defect in defects if defect.costs_jobs and not (defect.guarded and facts.guarded)
     ]
-    seen = "; ".join(_described(defect, facts) for defect in (harmful or found))
-    todo = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
-    if holes:
-        names = ", ".join(item.name for item in holes)
-        seen = f"clients can run code on the server's machine: {names}" + f"; {seen}" * bool(todo)
+    evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
+    steps = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
+    if vulnerabilities:
+        names = ", ".join(vulnerability.name for vulnerability in vulnerabilities)
+        evidence = (
+            f"clients can run code on the server's machine: {names}" + f"; {evidence}" * bool(steps)
+        )
         upgrade = servers.upgrade_for(release)
-        step = "upgrade the server" if upgrade is None else _run(upgrade)
-        todo.append(f"{step}, or a package whose changelog names these")
-    return warned(seen, restarting(facts, "; ".join(todo))) if todo else passed(seen)
+        step = "upgrade the server" if upgrade is None else _advice_to_run(upgrade)
+        steps.append(f"{step}, or a package whose changelog names these")
+    return warned(evidence, restarting(facts, "; ".join(steps))) if steps else passed(evidence)
 
 
-def _defects_of_another(name: str) -> Judgement:
-    """Judge a server that calls itself Redis: its defects are others."""
+def _defects_of_other_product(name: str) -> Judgement:
+    """Judge the defects of a Redis-compatible product, such as Dragonfly."""
     version = re.fullmatch(r"dragonfly df-v(\d+)\.(\d+)\.(\d+)", name)
     if version is None or tuple(map(int, version.groups())) > servers.SILENT_EVENTS:
         return not_applicable(f"the defects of {name} are not known here", "read its changelog")
@@ -123,8 +128,8 @@ def _defects_of_another(name: str) -> Judgement:
 
 
 def _described(defect: servers.Defect, facts: ServerFacts) -> str:
-    closed = " (prevented by the guard)" if defect.guarded and facts.guarded else ""
-    return f"{defect.what} [{defect.reference}]{closed}"
+    prevented = " (prevented by the guard)" if defect.guarded and facts.guarded else ""
+    return f"{defect.what} [{defect.reference}]{prevented}"
 
 
 def _release(facts: ServerFacts) -> Release:
@@ -153,7 +158,7 @@ def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
     if isinstance(facts.config, NotVisible):
         return unknown(hidden, by_hand)
     config = known(facts.config, facts.commands.redis("config", "get", "*"))
-    wanted = {name: value for name, value in _promised(spec) if name in config}
+    wanted = {name: value for name, value in _spec_settings(spec) if name in config}
     if not wanted:
         raise UndecidedError(
             unknown("none of its settings can be read", facts.commands.redis("config", "get", "*"))
@@ -162,16 +167,16 @@ def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
         wanted.pop("maxmemory", None)
     drift = {name: value for name, value in wanted.items() if config[name] != value}
     if not drift:
-        seen = f"{len(wanted)} settings match the spec"
-        return unknown(f"{seen}, but {hidden}", by_hand) if hidden else passed(seen)
-    seen = "; ".join(f"{name} {config[name]}, not {value}" for name, value in drift.items())
+        evidence = f"{len(wanted)} settings match the spec"
+        return unknown(f"{evidence}, but {hidden}", by_hand) if hidden else passed(evidence)
+    evidence = "; ".join(f"{name} {config[name]}, not {value}" for name, value in drift.items())
     limit = drift.pop("maxmemory", None)
     steps = [change(facts, drift)] if drift else []
     steps += [] if limit is None else [limit_memory(facts, int(limit))]
-    return warned(seen, "\n".join(steps))
+    return warned(evidence, "\n".join(steps))
 
 
-def _promised(spec: Spec) -> list[tuple[str, str]]:
+def _spec_settings(spec: Spec) -> list[tuple[str, str]]:
     return [
         (directive.name, " ".join(directive.arguments))
         for directive in redis_conf.directives(spec, ServerSetup("/", "127.0.0.1", 0))
@@ -180,7 +185,7 @@ def _promised(spec: Spec) -> list[tuple[str, str]]:
 
 
 OTHERS = ("disable-thp", "enable-protected-configs", "snapshot_cron")
-"""A released name; checks declare their settings in `Check.settings`."""
+"""Unused, and kept for compatibility. Checks declare their settings in `Check.settings`."""
 
 
 def settings_looked_at() -> tuple[str, ...]:
@@ -192,18 +197,23 @@ def settings_looked_at() -> tuple[str, ...]:
 
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
     connected = number(facts, "connected_clients")
-    most = number(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
-    seen = f"{connected} of {most} connections, {number(facts, 'blocked_clients')} of them blocked"
+    maxclients = number(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
+    evidence = (
+        f"{connected} of {maxclients} connections, {number(facts, 'blocked_clients')} of them "
+        "blocked"
+    )
     rejected = 0
     if not is_dragonfly(facts):  # which reports -1
         rejected = number(facts, "rejected_connections")
-        seen += f"; {rejected} were rejected"
+        evidence += f"; {rejected} were rejected"
     do = f"{facts.commands.redis('client', 'list')}    shows who has them; share connections, or "
-    do += f"allow more, such as twice as many:\n{change(facts, {'maxclients': str(2 * most)})}"
-    share = percent(connected, most)
+    do += (
+        f"allow more, such as twice as many:\n{change(facts, {'maxclients': str(2 * maxclients)})}"
+    )
+    share = percent(connected, maxclients)
     if share > CLIENTS_FAIL:
-        return failed(seen, do)
-    return warned(seen, do) if share > CLIENTS_WARN or rejected else passed(seen)
+        return failed(evidence, do)
+    return warned(evidence, do) if share > CLIENTS_WARN or rejected else passed(evidence)
 
 
 SERVER = (
@@ -229,7 +239,7 @@ SERVER = (
         problem="settings differ from the spec",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
-        settings=tuple(name for name, _value in _promised(Spec())),
+        settings=tuple(name for name, _value in _spec_settings(Spec())),
     ),
     Check(
         "clients",
@@ -241,4 +251,4 @@ SERVER = (
         warn=Severity.MINOR,
     ),
 )
-"""In the order they are shown."""
+"""The checks on the server's release, settings and connections, in display order."""

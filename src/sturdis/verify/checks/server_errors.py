@@ -20,14 +20,14 @@ from sturdis.verify.checks.settings import has_our_file, hidden_settings, where_
 
 @dataclass(frozen=True)
 class Refusal:
-    """What an error means, and how to end it, where nothing but the error is known."""
+    """The meaning of an error reply and its generic remedy, for when no other facts are known."""
 
     what: str
     do: Callable[[Commands], str]
 
 
 def restore_replicas(commands: Commands) -> str:
-    """Return how to end the refusal of writes for want of replicas."""
+    """Return the advice for NOREPLICAS."""
     return (
         f"bring the replicas back: {commands.redis('info', 'replication')}    shows which are "
         "connected; port=0 is an archiver, silent while it cannot store. Do not lower "
@@ -73,7 +73,7 @@ REFUSALS: Mapping[str, Refusal] = {
         ),
     ),
 }
-"""By the first word of the error."""
+"""The meaning and remedy of each error, by the first word of the reply."""
 
 FAILED_SNAPSHOT = Refusal(
     "writes are refused: the last snapshot failed",
@@ -82,7 +82,7 @@ FAILED_SNAPSHOT = Refusal(
         "    ends the refusal if it succeeds"
     ),
 )
-"""The other meaning of MISCONF."""
+"""MISCONF when a failed BGSAVE caused it, rather than a failed AOF write."""
 
 
 def free_storage(commands: Commands) -> str:
@@ -113,7 +113,7 @@ def _fields(facts: ServerFacts) -> Mapping[str, str]:
 
 
 def _busy(reply: str, facts: ServerFacts) -> Judgement:
-    """A busy server refuses INFO and CONFIG, so its persistence is only known from its spec."""
+    """Judge a BUSY reply. INFO and CONFIG are refused, so only a spec shows if the AOF is on."""
     redis = facts.commands.redis
     why = "No other command runs meanwhile. Locks expire, so active jobs may be run again."
     if "KILL" not in reply:
@@ -135,12 +135,12 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
 
 def _loading(reply: str, facts: ServerFacts) -> Judgement:
     fields = _fields(facts)
-    seen = reply
+    evidence = reply
     if replies.number(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
         left = lasting(replies.number(fields, "loading_eta_seconds"))
-        seen += f": {fields['loading_loaded_perc'].rstrip('%')} % done, about {left} left"
+        evidence += f": {fields['loading_loaded_perc'].rstrip('%')} % done, about {left} left"
     return failed(
-        seen,
+        evidence,
         "wait; do not restart it, or the load begins again. If a health check keeps restarting it, "
         "give that more time (start_period in Compose, startupProbe in Kubernetes)",
         problem="the server is still loading its data",
@@ -155,14 +155,16 @@ SYSTEM_FOLDER = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
 def _failed_snapshot(facts: ServerFacts) -> Judgement:
     fields = _fields(facts)
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
-    seen = "MISCONF: the last RDB snapshot failed"
-    seen += {None: "", "": "; the server's folder no longer exists"}.get(folder, f" in {folder}")
+    evidence = "MISCONF: the last RDB snapshot failed"
+    evidence += {None: "", "": "; the server's folder no longer exists"}.get(
+        folder, f" in {folder}"
+    )
     if isinstance(facts.machine, Machine) and isinstance(facts.machine.disk_free, int):
-        seen += f", where {human_bytes(facts.machine.disk_free)} are free"
+        evidence += f", where {human_bytes(facts.machine.disk_free)} are free"
     if fields.get("aof_enabled") == "0" and "rdb_changes_since_last_save" in fields:
-        seen += f"; {fields['rdb_changes_since_last_save']} changes are in memory only"
+        evidence += f"; {fields['rdb_changes_since_last_save']} changes are in memory only"
     return failed(
-        seen,
+        evidence,
         f"do not restart the server; {_fix_snapshots(folder, facts)}",
         problem=FAILED_SNAPSHOT.what,
         why="With stop-writes-on-bgsave-error, writes are refused until a snapshot succeeds.",
@@ -197,20 +199,20 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
 
 
 def judge_pause(facts: ServerFacts) -> Judgement:
-    """Return the failure of a server that holds back writes."""
+    """Return the failure of a server whose writes are paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
     state = _fields(facts).get("master_failover_state", "no-failover")
-    seen = "a command that counts as a write is held back, while reads are answered"
+    evidence = "a command that counts as a write is held back, while reads are answered"
     do = (
         "a pause ends by itself. Unless a failover, upgrade or migration is under way: "
         f"{redis('client', 'unpause')}    ends it now; during one, what is written then may be lost"
     )
     if state != "no-failover":
-        seen += f"; FAILOVER is in the state {state}"
+        evidence += f"; FAILOVER is in the state {state}"
         do = f"wait for the replica to catch up; or {redis('failover', 'abort')}    keeps this "
         do += "server the master. Then check that the replica has not become one, too"
     return failed(
-        seen,
+        evidence,
         do,
         problem="writes are paused",
         why="During CLIENT PAUSE, producers and workers hang without an error, and locks expire.",
@@ -224,20 +226,20 @@ def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
         UndecidedError: The state of its link is not known.
     """
     link = info(facts, "master_link_status")
-    seen = f"replica of {master}, link {link}"
+    evidence = f"replica of {master}, link {link}"
     is_syncing = _fields(facts).get("master_sync_in_progress") == "1"
     if link == "up" or is_syncing:
         return failed(
-            seen + (", full resync in progress" if is_syncing else ""),
+            evidence + (", full resync in progress" if is_syncing else ""),
             "connect clients to the master, or to the primary endpoint of a managed service: "
             + PLAIN.sturdis("verify", str(master)),
         )
     if (down := _fields(facts).get("master_link_down_since_seconds", "")).isdecimal():
-        seen += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
+        evidence += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
     elif down:
-        seen += "; it has never been up"
+        evidence += "; it has never been up"
     problem = "writes are refused: the server is a replica, and cannot reach its master"
-    return failed(seen, _end_replication(spec, facts), problem=problem)
+    return failed(evidence, _end_replication(spec, facts), problem=problem)
 
 
 def _end_replication(spec: Spec, facts: ServerFacts) -> str:
@@ -273,7 +275,7 @@ CAUSES: Mapping[str, Sequence[str]] = {
     "NOREPLICAS": ("replicas",),
     "CLUSTERDOWN": ("slots.served", "slots.reached"),
 }
-"""For each error, the checks that find its cause; the first that fails has the cure."""
+"""For each error reply, the checks that can find its cause. The first that fails is cited."""
 
 _ERROR = re.compile(rf"(?:^|: |with )({'|'.join(CAUSES)})[ :]")
 _SEE = re.compile(r"see [a-z.]+")
@@ -281,26 +283,31 @@ _SEND_COMMANDS = ("ping", "roundtrip", "bullmq.job")
 
 
 def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Return the findings; those that only repeat the error of another one point to that one."""
-    failing = {one.check for one in findings if one.verdict is Verdict.FAIL}
+    """Return the findings, with "see CHECK" as the advice of those that another one causes."""
+    failing = {finding.check for finding in findings if finding.verdict is Verdict.FAIL}
     causes: dict[str, str] = {}
-    for one in findings:
-        is_refused = one.check in failing and one.check in _SEND_COMMANDS
-        error = _ERROR.search(one.seen) if is_refused or one.verdict is Verdict.UNKNOWN else None
+    for finding in findings:
+        is_refused = finding.check in failing and finding.check in _SEND_COMMANDS
+        error = (
+            _ERROR.search(finding.seen)
+            if is_refused or finding.verdict is Verdict.UNKNOWN
+            else None
+        )
         candidates = [*CAUSES[error[1]]] if error else []
-        if one.check.startswith("bullmq.") and (is_refused or one.seen == PAUSED.reason):
-            candidates.append(causes.get("roundtrip", "roundtrip"))  # clients drop the error's name
-        cause = next((check for check in candidates if check in failing), one.check)
-        if cause != one.check:
-            causes[one.check] = cause
+        if finding.check.startswith("bullmq.") and (is_refused or finding.seen == PAUSED.reason):
+            # BullMQ's client drops the error code, so use the cause of the plain write test.
+            candidates.append(causes.get("roundtrip", "roundtrip"))
+        cause = next((check for check in candidates if check in failing), finding.check)
+        if cause != finding.check:
+            causes[finding.check] = cause
     return tuple(
-        replace(one, do=f"see {causes[one.check]}") if one.check in causes else one
-        for one in findings
+        replace(finding, do=f"see {causes[finding.check]}") if finding.check in causes else finding
+        for finding in findings
     )
 
 
 PAUSED = Unseen("not tried: writes are paused")
-"""Stands for a test that would hang."""
+"""The result of a write test that was skipped because it would hang during a pause."""
 
 
 def is_repeat(finding: Finding) -> bool:
@@ -309,6 +316,6 @@ def is_repeat(finding: Finding) -> bool:
 
 
 def without_causes(reasons: Sequence[Unseen], facts: ServerFacts) -> list[Unseen]:
-    """Return the reasons but those that repeat the error with which PING was answered."""
+    """Return the reasons, except those that only repeat the error reply to PING."""
     error = "" if isinstance(facts.ping, Unseen) else facts.ping.text.partition(" ")[0]
-    return [one for one in reasons if error not in CAUSES or error not in one.reason]
+    return [unseen for unseen in reasons if error not in CAUSES or error not in unseen.reason]

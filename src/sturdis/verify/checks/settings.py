@@ -27,13 +27,13 @@ IN_INFO = {
     "maxmemory": "maxmemory",
     "maxmemory-policy": "maxmemory_policy",
 }
-"""Settings that INFO reports too, by their names there."""
+"""The INFO field of each setting that INFO also reports."""
 
 UNIVERSAL = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
 """Settings of every Redis and Valkey: a server that does not show one of them hides it."""
 
 SWITCHED = {"0": "no", "1": "yes"}
-"""The values of appendonly by those of `aof_enabled` in INFO."""
+"""Maps INFO's `aof_enabled` to the value of `appendonly`."""
 
 WHERE_MANAGED = (
     "where the server is managed: its provider's console or parameter group, or its redis.conf"
@@ -45,7 +45,7 @@ SETS_SEVERAL = 7
 MIB, GIB = 2**20, 2**30
 
 FULL_PERCENT = 80
-"""Share of a new maxmemory that may be in use already: above it, `memory.used` warns."""
+"""Percentage of a suggested maxmemory that may be in use. Above it, `memory.used` warns."""
 
 
 class Chart(Struct, frozen=True):
@@ -53,7 +53,7 @@ class Chart(Struct, frozen=True):
 
     name: str
     where: str
-    """Where its values hold a setting."""
+    """The key in the chart's values that holds server settings."""
 
 
 VALKEY_HELM = Chart("valkey-helm", "valkeyConfig")
@@ -64,11 +64,11 @@ CHARTS: Mapping[str, Chart] = {
     "/valkey-conf/valkey.conf": VALKEY_HELM,
     "/usr/local/etc/redis/redis.conf": Chart("CloudPirates", "config.content"),
 }
-"""By the path of the configuration file; docs/checks.md#settings-that-last."""
+"""Known charts, by the path of their configuration file: docs/checks.md#settings-that-last."""
 
 
 def hidden_settings(facts: ServerFacts) -> str:
-    """Return how the server hides settings, as managed ones do; empty: it does not."""
+    """Return why settings are hidden, as on managed services; empty if they are not."""
     if isinstance(facts.config, NotVisible):
         return facts.config.reason
     if isinstance(facts.config, Unseen) or is_dragonfly(facts):
@@ -118,7 +118,7 @@ def expect(
 
 
 def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    """Return how to change settings to these values, now and for the time after a restart."""
+    """Return advice on changing settings, both at run time and permanently."""
     if facts.provider is not None and not facts.provider.is_container:
         return _change_at(facts.provider, values)
     if hidden_settings(facts):
@@ -135,7 +135,7 @@ FLAGS = {
     "maxmemory": "--maxmemory={}",
     "maxmemory-policy": "--cache_mode=false",
 }
-"""Dragonfly's for the settings that are judged there."""
+"""Dragonfly's command-line flag for each Redis setting that is checked on it."""
 
 
 def _change_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
@@ -144,7 +144,7 @@ def _change_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
 
 
 SAVE_FIRST = "Before it is restarted, {save}    must say OK: it has no append-only file"
-"""Without a snapshot, a Dragonfly loses all that was added since the last one."""
+"""Advice before restarting Dragonfly, which loses all writes since its last snapshot."""
 
 
 def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
@@ -163,8 +163,8 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
 
 
 def _is_folder_here(facts: ServerFacts) -> bool:
-    here = facts.machine
-    return isinstance(here, Machine) and not isinstance(here.disk_free, NotVisible)
+    machine = facts.machine
+    return isinstance(machine, Machine) and not isinstance(machine.disk_free, NotVisible)
 
 
 def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
@@ -190,18 +190,21 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
 
 
 def safe_restart(facts: ServerFacts) -> str:
-    """Return the advice to restart the server, and before it what keeps its data."""
+    """Return the advice to restart the server, with a precaution if that could lose its data."""
     return restarting(facts, "restart the server")
 
 
 def restarting(facts: ServerFacts, step: str) -> str:
-    """Return a step that restarts the server; only one that loads its file again is safe."""
+    """Return advice that involves a restart, marked as risky if the server may come back empty.
+
+    Only a self-hosted server that started with its AOF on is known to keep its data.
+    """
     is_managed = facts.provider is not None or bool(hidden_settings(facts))
     return step if is_on_since_start(facts) and not is_managed else may_empty(step)
 
 
 def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    """Return the command that changes settings: all at once where the server can, from 7.0 on."""
+    """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
     redis, values = facts.commands.redis, _with_units(values)
     info = {} if isinstance(facts.info, Unseen) else facts.info
     major = info.get("redis_version", "").partition(".")[0]
@@ -221,7 +224,7 @@ def where_managed(facts: ServerFacts) -> str:
 
 
 def more_room(facts: ServerFacts, otherwise: str) -> str:
-    """Return how a managed server gets more memory or connections; for any other, `otherwise`."""
+    """Return the provider's advice on a larger plan, or `otherwise` if there is no such plan."""
     if facts.provider is None or facts.provider.is_container:
         return otherwise
     return facts.provider.larger_plan
@@ -267,7 +270,7 @@ def _with_units(values: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def round_limit(size: int) -> int:
-    """Return a memory limit rounded down to whole GiB or MiB, where that takes at most a tenth."""
+    """Round a memory limit down to whole GiB or MiB, if that loses at most a tenth."""
     return next((size - size % unit for unit in (GIB, MIB) if size >= 10 * unit), size)
 
 
@@ -278,13 +281,13 @@ AFTER_A_RESTART = (
 
 def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
     """Return the other servers that may use the same files, as far as they can be seen."""
-    found = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
-    return () if isinstance(found, NotVisible) else found
+    others = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
+    return () if isinstance(others, NotVisible) else others
 
 
 def shares_files(facts: ServerFacts) -> bool:
     """Return whether another server writes the same files, or may do so."""
-    return any(one.files != () for one in neighbours(facts))
+    return any(neighbour.files != () for neighbour in neighbours(facts))
 
 
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
@@ -308,7 +311,7 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
         return may_empty(step) + warning
     if not file:
         return _keep_in_command(facts, values, is_container=info.get("process_id") == "1") + warning
-    if others := [one.name for one in neighbours(facts) if one.reads_config]:
+    if others := [neighbour.name for neighbour in neighbours(facts) if neighbour.reads_config]:
         return (
             f"give this server a configuration file of its own, with {lines}: {others[0]} reads "
             f"{file} too, and would start empty with `appendonly yes`"
@@ -334,13 +337,13 @@ def _keep_in_command(facts: ServerFacts, values: Mapping[str, str], *, is_contai
         return step
     if "appendonly" in values:
         step += ", and keep its data folder on a volume"
-    return restarting(facts, step)  # another command means a new container
+    return restarting(facts, step)  # changing the command recreates the container
 
 
 def wrote_snapshot(info: Mapping[str, str]) -> bool:
-    """Return whether the present process wrote the snapshot in its folder, by its INFO."""
-    is_whole = info.get("rdb_last_bgsave_status") == "ok"  # failed ones are counted, too
-    return is_whole and info.get("rdb_saves", "0") != "0" and info["rdb_bgsave_in_progress"] == "0"
+    """Return whether INFO shows that the running process wrote the RDB in its folder."""
+    succeeded = info.get("rdb_last_bgsave_status") == "ok"  # rdb_saves counts failures too
+    return succeeded and info.get("rdb_saves", "0") != "0" and info["rdb_bgsave_in_progress"] == "0"
 
 
 def is_file_complete(facts: ServerFacts) -> bool:
@@ -361,7 +364,7 @@ def is_file_complete(facts: ServerFacts) -> bool:
 def is_on_since_start(facts: ServerFacts) -> bool:
     """Return whether the server certainly started with its append-only file on.
 
-    Turning it on later rewrites it, and needs CONFIG SET.
+    Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
     """
     info = {} if isinstance(facts.info, Unseen) else facts.info
     changes = facts.changes
@@ -396,8 +399,8 @@ def limit_memory(facts: ServerFacts, wanted: int) -> str:
     used = bytes_in_use(facts)
     if 100 * used <= FULL_PERCENT * wanted:
         saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
-        later = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
-        policies = {setting(facts, "maxmemory-policy"), later or "noeviction"}
+        saved_policy = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
+        policies = {setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
         evicts = policies != {"noeviction"}
         policy = {"maxmemory-policy": "noeviction"} if evicts else {}
         return change(facts, {"maxmemory": str(wanted)} | policy)

@@ -1,4 +1,4 @@
-"""Checks on hash slots: on servers that want all keys of a queue in one."""
+"""Checks on hash slots, for servers that need all keys of a queue in one slot."""
 
 from sturdis import slots
 from sturdis.facts import ServerFacts
@@ -18,35 +18,35 @@ from sturdis.verify.checks.check import (
 from sturdis.verify.checks.settings import restarting
 
 SHOWN = 5
-"""Nodes and queues that a message names; further ones are counted."""
+"""Maximum number of nodes or queues that a message names; the rest are counted."""
 
 
 def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
     nodes = facts.commands.redis("cluster", "nodes")
     if facts.slots is None:
         return passed("the server is not part of a cluster")
-    found = known(facts.slots, nodes)
-    if found.served < SLOTS:
+    slot_map = known(facts.slots, nodes)
+    if slot_map.served < SLOTS:
         return failed(
-            f"{SLOTS - found.served} of {SLOTS} slots are not served; by default no node accepts "
-            "writes then",
-            _serve_slots(facts, found),
+            f"{SLOTS - slot_map.served} of {SLOTS} slots are not served; by default no node "
+            "accepts writes then",
+            _serve_slots(facts, slot_map),
         )
-    seen = f"{len(found.masters)} masters serve all slots"
-    if not found.alone:
-        return passed(seen)
-    alone = listed([node.address for node in found.alone], SHOWN)
+    evidence = f"{len(slot_map.masters)} masters serve all slots"
+    if not slot_map.alone:
+        return passed(evidence)
+    alone = listed([node.address for node in slot_map.alone], SHOWN)
     return warned(
-        f"{seen}; without a replica: {alone}",
+        f"{evidence}; without a replica: {alone}",
         "give each master a replica on another machine, with an empty server at NEW:PORT: "
         "redis-cli --cluster add-node NEW:PORT OLD:PORT --cluster-slave",
     )
 
 
-def _serve_slots(facts: ServerFacts, found: slots.SlotMap) -> str:
+def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
     """Return how to end CLUSTERDOWN; a slot's owner is never replaced while it may come back."""
     nodes = facts.commands.redis("cluster", "nodes")
-    if any(node.is_failed for node in found.nodes):
+    if any(node.is_failed for node in slot_map.nodes):
         return f"{nodes}    shows which masters are down: start them again, on their own data"
     alone = restarting(facts, "start it without `cluster-enabled yes`")
     return (
@@ -72,13 +72,13 @@ def _reached(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _names(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
-    without = [queue.queue for queue in queues if not slots.tag_of(queue.queue.base)]
-    if not without:
+    untagged = [queue.queue for queue in queues if not slots.tag_of(queue.queue.base)]
+    if not untagged:
         require_all_queues(facts)
         return passed(f"{len(queues)} queues have a hash tag" if queues else "no queues found")
-    first = without[0]
+    first = untagged[0]
     return failed(
-        f"no hash tag: {joined(map(str, without), SHOWN)}",
+        f"no hash tag: {joined(map(str, untagged), SHOWN)}",
         f"set the prefix {{{first.prefix}}} in the options of each Queue, Worker, QueueEvents and "
         "FlowProducer, or write the queue's name in braces. It is a new queue then: let the jobs "
         "of the old one end first, where they can",
@@ -112,4 +112,4 @@ SLOT_CHECKS = (
         fail=Severity.CRITICAL,
     ),
 )
-"""In the order they are shown."""
+"""The hash slot checks, in display order."""
