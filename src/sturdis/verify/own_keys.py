@@ -61,7 +61,8 @@ def register(slots: SlotMap | None) -> str:
     """Return the register's key. In a cluster, it is numbered so that it hashes to this node."""
     if slots is None or not slots.own or slots.is_here(REGISTER):
         return REGISTER
-    return next(name for n in count() if slots.is_here(name := f"{REGISTER}:{n}"))
+    names = (f"{REGISTER}:{number}" for number in count())
+    return next(name for name in names if slots.is_here(name))
 
 
 def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:

@@ -154,14 +154,11 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     steps = (
         f"{release} to {releases.defects(release)[0].better}" for release in sorted(by_release)
     )
-    evidence = (
-        f"BullMQ {release} ({listed(names, QUEUES_SHOWN)}): "
-        + "; ".join(
-            f"{defect.what} [{defect.reference}]"
-            for defect in releases.defects(release, by_sentinels=may_be_watched)
-        )
-        for release, names in sorted(by_release.items())
-    )
+    evidence = []
+    for release, names in sorted(by_release.items()):
+        defects = releases.defects(release, by_sentinels=may_be_watched)
+        described = "; ".join(f"{defect.what} [{defect.reference}]" for defect in defects)
+        evidence.append(f"BullMQ {release} ({listed(names, QUEUES_SHOWN)}): {described}")
     return warned(
         joined(evidence, QUEUES_SHOWN),
         f"upgrade BullMQ {', '.join(steps)} or newer. Until then, restart the workers after each "

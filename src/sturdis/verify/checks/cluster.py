@@ -420,9 +420,8 @@ def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFac
     """Judge each step from a Prometheus through the monitor and a Service to the pod."""
     services = known(cluster.services, cluster.commands.kubectl("get", "services"))
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
-    if not namespace_selector.get("any") and spec.namespace not in (
-        namespace_selector.get("matchNames") or [spec.namespace]
-    ):
+    namespaces = namespace_selector.get("matchNames") or [spec.namespace]
+    if not namespace_selector.get("any") and spec.namespace not in namespaces:
         evidence = f"{ref} looks only in namespace {', '.join(namespace_selector['matchNames'])}"
         return failed(evidence, cluster.commands.sturdis("apply"))
     selected = [service for service in services if _is_monitored(monitor, service)]

@@ -192,7 +192,9 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
     old = facts.machine.old_snapshot if isinstance(facts.machine, Machine) else NotVisible("")
     if isinstance(old, NotVisible):
         return f"a snapshot {keeps}; but see first that none with other data is in its folder"
-    return f"{command if old is None else f'{old.keep} && {command}'}    {keeps}"
+    if old is not None:
+        command = f"{old.keep} && {command}"
+    return f"{command}    {keeps}"
 
 
 def _judge_by_startup(facts: ServerFacts) -> Judgement | None:

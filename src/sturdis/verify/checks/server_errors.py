@@ -156,9 +156,10 @@ def _failed_snapshot(facts: ServerFacts) -> Judgement:
     fields = _fields(facts)
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
     evidence = "MISCONF: the last RDB snapshot failed"
-    evidence += {None: "", "": "; the server's folder no longer exists"}.get(
-        folder, f" in {folder}"
-    )
+    if folder == "":
+        evidence += "; the server's folder no longer exists"
+    elif folder is not None:
+        evidence += f" in {folder}"
     if isinstance(facts.machine, Machine) and isinstance(facts.machine.disk_free, int):
         evidence += f", where {human_bytes(facts.machine.disk_free)} are free"
     if fields.get("aof_enabled") == "0" and "rdb_changes_since_last_save" in fields:
