@@ -1,1 +1,1 @@
-"""A Kubernetes cluster, through its API server."""
+"""Access to a Kubernetes cluster through its API server."""

@@ -25,10 +25,10 @@ from sturdis.spec import Spec, forms
 from sturdis.target import ClusterRequest
 
 WATCH_SECONDS = 30
-"""Duration of one request of a watch, which then continues with the next."""
+"""Timeout of a single watch request. A longer watch is a series of requests."""
 
 PAGE = "500"
-"""Objects per answer of a list, as kubectl requests."""
+"""Page size of list requests, the same as kubectl's."""
 
 MERGE = "application/merge-patch+json"
 APPLY = "application/apply-patch+yaml"
@@ -37,10 +37,10 @@ REVIEW = Kind(
     namespaced=False,
 )  # fmt: skip
 REMOVED_LOG = "unable to retrieve container logs for "
-"""What a kubelet says in place of a log that it has removed."""
+"""The prefix of the text that a kubelet returns instead of a log that it has deleted."""
 
 GONE = 410
-"""HTTP status if a watch is too far behind: it starts again with the present objects."""
+"""The HTTP status of a watch whose resource version has expired. The watch then restarts."""
 
 
 class Cluster(AbstractContextManager["Cluster"]):
@@ -48,7 +48,7 @@ class Cluster(AbstractContextManager["Cluster"]):
 
     Args:
         context: A context of the kubeconfig; None: the current one.
-        commands: Commands that errors and results suggest.
+        commands: Builds the commands that errors and results suggest.
 
     Raises:
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
@@ -57,7 +57,7 @@ class Cluster(AbstractContextManager["Cluster"]):
     def __init__(self, context: str | None = None, commands: Commands = PLAIN) -> None:
         self._session = Session(context, commands)
         self.commands = self._session.commands
-        """Commands that name the context."""
+        """Builds suggested commands, with this context in them."""
         self.name = self._session.config.name
         self.namespace = self._session.config.namespace
 
@@ -67,7 +67,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return self._session.server
 
     def stream(self, where: str, **request: Any) -> AbstractContextManager[httpx2.Response]:
-        """Return a context manager with a response to read piece by piece.
+        """Return a context manager with the streaming response to a GET of the path `where`.
 
         Raises:
             ClusterError: The connections were closed.
@@ -82,7 +82,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         self._session.close()
 
     def get(self, ref: Ref) -> Manifest | None:
-        """Return an object; None: it does not exist.
+        """Return an object, or None if it does not exist.
 
         Raises:
             ClusterError: It cannot be read.
@@ -109,19 +109,19 @@ class Cluster(AbstractContextManager["Cluster"]):
         """
         ref = Ref(kind, "", namespace or "")
         params = selecting(labels, fields) | {"limit": PAGE}
-        found: list[Manifest] = []
+        items: list[Manifest] = []
         while True:
             answer = self._session.json("list", ref, params=params)
             # The items of a list lack these two fields.
-            head = {"apiVersion": kind.api_version, "kind": kind.kind}
-            found += [head | item for item in answer.get("items") or ()]
-            following = (answer.get("metadata") or {}).get("continue")
-            if not following:
-                return found
-            params["continue"] = following
+            type_meta = {"apiVersion": kind.api_version, "kind": kind.kind}
+            items += [type_meta | item for item in answer.get("items") or ()]
+            continue_token = (answer.get("metadata") or {}).get("continue")
+            if not continue_token:
+                return items
+            params["continue"] = continue_token
 
     def apply(self, manifest: Manifest, *, dry_run: bool = False, force: bool = False) -> Manifest:
-        """Apply an object on the server's side as field manager `sturdis`, and return it.
+        """Apply an object with server-side apply, as field manager `sturdis`, and return it.
 
         Args:
             manifest: The object, with every field that Sturdis manages.
@@ -138,7 +138,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         )
 
     def trial(self, manifest: Manifest, namespace: str | None = None) -> Manifest:
-        """Return what an object would be if it were created; change nothing.
+        """Create an object as a dry run, and return it with the API server's defaults.
 
         Args:
             manifest: The object; one of that name may exist.
@@ -147,15 +147,18 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: It would be refused.
         """
-        named = manifest["metadata"]
-        meta = {key: value for key, value in named.items() if key != "name"}
-        meta |= {"generateName": f"{named['name']}-"}
+        original_meta = manifest["metadata"]
+        meta = {key: value for key, value in original_meta.items() if key != "name"}
+        # A generated name avoids a conflict with an existing object.
+        meta |= {"generateName": f"{original_meta['name']}-"}
         meta |= {"namespace": namespace} if namespace else {}
         ref = Ref(ref_of(manifest).kind, "", meta.get("namespace", ""))
         params = {"fieldManager": MANAGER, "dryRun": "All"}
         body = manifest | {"metadata": meta}
-        made = self._session.json("create", ref, params=params, body=body, named=ref_of(manifest))
-        return made | {"metadata": made["metadata"] | {"name": named["name"]}}
+        created = self._session.json(
+            "create", ref, params=params, body=body, named=ref_of(manifest)
+        )
+        return created | {"metadata": created["metadata"] | {"name": original_meta["name"]}}
 
     def patch(self, ref: Ref, changes: Manifest) -> Manifest:
         """Merge `changes` into an object (RFC 7396).
@@ -175,7 +178,7 @@ class Cluster(AbstractContextManager["Cluster"]):
             ref: The object.
             orphan: Keep its dependents: a StatefulSet's pod continues to run.
             uid: Delete it only if it has this uid.
-            at_once: Do not wait for its node, which is off.
+            at_once: Force the deletion without a grace period, for a pod whose node is down.
 
         Raises:
             ClusterError: `cluster.conflict`: it has another uid; or it is refused.
@@ -211,11 +214,11 @@ class Cluster(AbstractContextManager["Cluster"]):
         ref = Ref(kind, "", namespace)
         end = time.monotonic() + seconds
         broken = False
-        while (left := end - time.monotonic()) > 0:
+        while (remaining := end - time.monotonic()) > 0:
             try:
-                for item in self._watched(ref, params, min(left, WATCH_SECONDS)):
+                for manifest in self._watched(ref, params, min(remaining, WATCH_SECONDS)):
                     broken = False
-                    yield item
+                    yield manifest
             except ClusterError as error:
                 if broken or error.code not in {"cluster.lost", "cluster.unreachable"}:
                     raise
@@ -225,12 +228,12 @@ class Cluster(AbstractContextManager["Cluster"]):
         params = {**params, "watch": "true", "timeoutSeconds": str(max(1, round(seconds)))}
         for line in self._session.lines(ref, params, "watch", seconds):
             event = json.loads(line)
-            found = event["object"]
+            manifest = event["object"]
             if event["type"] == "ERROR":
-                if found.get("code") == GONE:
+                if manifest.get("code") == GONE:
                     return
-                raise errors.refused(found.get("code", 0), found, "watch", ref, self.commands)
-            yield _marked_deleted(found) if event["type"] == "DELETED" else found
+                raise errors.refused(manifest.get("code", 0), manifest, "watch", ref, self.commands)
+            yield _marked_deleted(manifest) if event["type"] == "DELETED" else manifest
 
     def log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
         """Return the last lines of a container's log; empty if it has none.
@@ -252,19 +255,20 @@ class Cluster(AbstractContextManager["Cluster"]):
             if error.code in {"cluster.not_found", "cluster.refused"}:  # it has not started yet
                 return ""
             raise
-        if text.startswith(REMOVED_LOG):  # by a restart meanwhile, whose log is there
+        # the container has restarted since, so try its current log
+        if text.startswith(REMOVED_LOG):
             return self.log(pod, container, lines=lines) if previous else ""
         return text
 
     def may(self, verb: str, kind: Kind, namespace: str) -> bool:
-        """Return whether the user has a right for a kind, or a part of it such as pods/exec.
+        """Return whether RBAC allows a verb on a kind, or on a subresource such as pods/exec.
 
         Raises:
-            ClusterError: The API server does not say.
+            ClusterError: The access review fails.
         """
-        plural, _, part = kind.plural.partition("/")
+        plural, _, subresource = kind.plural.partition("/")
         right = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
-        right |= {"subresource": part} if part else {}
+        right |= {"subresource": subresource} if subresource else {}
         review = {
             "apiVersion": REVIEW.api_version,
             "kind": REVIEW.kind,
@@ -277,7 +281,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Return the rights that the user lacks.
 
         Raises:
-            ClusterError: The API server does not say.
+            ClusterError: An access review fails.
         """
         return [right for right in rights if not self.may(right.verb, right.kind, right.namespace)]
 
@@ -291,7 +295,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return int(version["major"].rstrip("+")), int(version["minor"].rstrip("+"))
 
     def serves(self, kind: Kind) -> bool:
-        """Return whether the API server knows a kind, so whether its CRD is installed.
+        """Return whether the API server serves a kind, such as one whose CRD may be missing.
 
         Raises:
             ClusterError: The API server does not answer.
@@ -333,7 +337,7 @@ def connect(
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`; or it does
             not answer.
     """
-    objects.closed(spec)  # before anything is asked
+    objects.closed(spec)  # reject an invalid spec before the first request
     namespace = spec.namespace if request.namespace is None else request.namespace
     commands = replace(request.commands, namespace=namespace, spec_namespace=spec.namespace)
     if not re.fullmatch(forms.DNS_LABEL, namespace):
@@ -352,7 +356,7 @@ def connect(
 
 
 def _stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
-    """Return the deployment's StatefulSet; None: there is none, or the user may not read it."""
+    """Return the deployment's StatefulSet; None if it is missing or the user may not read it."""
     try:
         return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     except ClusterError as error:
@@ -379,9 +383,9 @@ def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Co
 
 
 def _with_secret_in_use(spec: Spec, live: Manifest | None) -> Spec:
-    """Name the Secret of a deployment of ours that runs where the spec says nothing of one.
+    """Fill in the live deployment's password Secret if the spec names none.
 
-    What does not say that it is to be open stays closed.
+    So a deployment keeps its passwords unless the spec sets `access.open`.
     """
     if spec.access.open or spec.access.password_secret:
         return spec
@@ -410,7 +414,10 @@ def is_gone(manifest: Manifest) -> bool:
 
 
 def _marked_deleted(manifest: Manifest) -> Manifest:
-    """Return an object that `is_gone` recognises: one without a grace period vanishes unmarked."""
+    """Mark the object of a DELETED event so that `is_gone` recognises it.
+
+    Kubernetes sets no deletionTimestamp on an object that has no grace period.
+    """
     meta = {key: value for key, value in manifest["metadata"].items() if key != "finalizers"}
     meta = {"deletionTimestamp": meta.get("creationTimestamp")} | meta
     return manifest | {"metadata": meta | {"deletionGracePeriodSeconds": 0}}

@@ -33,11 +33,11 @@ class Credentials:
     """The proof of identity for a request."""
 
     authorization: str = field(default="", repr=False)
-    """Value of the Authorization header; empty: none is sent."""
+    """The value of the Authorization header; empty if none is sent."""
     certificate: bytes = field(default=b"", repr=False)
     """The client certificate and its key, as PEM."""
     expires: float = field(default=math.inf, compare=False)
-    """Seconds since the epoch."""
+    """The expiry time, in Unix seconds."""
 
 
 class CredentialCache:
@@ -121,7 +121,7 @@ def _run_plugin(plugin: ExecPlugin, cluster: ClusterEntry) -> bytes:
     environ = os.environ | {variable.name: variable.value for variable in plugin.env}
     environ["KUBERNETES_EXEC_INFO"] = json.dumps(msgspec.to_builtins(info), separators=(",", ":"))
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [plugin.command, *plugin.args],
             env=environ,
             stdin=None if interactive else subprocess.DEVNULL,
@@ -133,9 +133,9 @@ def _run_plugin(plugin: ExecPlugin, cluster: ClusterEntry) -> bytes:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise _failed(plugin, f"cannot be run: {reason}") from error
-    if done.returncode:
-        raise _failed(plugin, f"exited with status {done.returncode}")
-    return done.stdout
+    if process.returncode:
+        raise _failed(plugin, f"exited with status {process.returncode}")
+    return process.stdout
 
 
 def _cluster_info(cluster: ClusterEntry) -> dict[str, Any]:
@@ -152,7 +152,7 @@ def _cluster_info(cluster: ClusterEntry) -> dict[str, Any]:
 
 
 def authorities(cluster: ClusterEntry) -> bytes:
-    """Return the certificate authorities of a cluster as PEM; empty: it names none.
+    """Return a cluster's certificate authorities as PEM; empty if the kubeconfig has none.
 
     Raises:
         ClusterError: `cluster.kubeconfig`.

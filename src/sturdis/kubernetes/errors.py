@@ -1,4 +1,4 @@
-"""Errors of the API server and the client library, as errors of Sturdis."""
+"""Converts errors of the API server and the HTTP client into `ClusterError`."""
 
 import ssl
 import time
@@ -22,10 +22,10 @@ TOO_MANY_REQUESTS = 429
 SERVER_ERROR = 500
 
 CONFLICTS_SHOWN = 5
-"""Fields that an error names; further ones are counted."""
+"""Maximum number of conflicting fields that an error names; the rest are counted."""
 
 MOVED = 'by "sturdis"'
-"""Who manages fields of a Service that a move has led elsewhere."""
+"""The field manager in a conflict on a Service that `migrate` has pointed at another server."""
 
 
 def unreachable(server: str, error: Exception, commands: Commands) -> ClusterError:
@@ -85,20 +85,21 @@ def refused(
 
 
 def retry_after(response: httpx2.Response, until: float) -> int | None:
-    """Return the seconds after which the API server wants the request again; None: it does not.
+    """Return the seconds to wait before retrying a request; None if it should not be retried.
 
-    It did nothing yet: it is busy, or its cache is behind ("Too large resource version"). As
-    client-go, go by the status and `Retry-After` alone. Waits beyond `until` are not worth it.
+    The API server asks for a retry when it is busy or its cache is behind, and has then changed
+    nothing. As in client-go, only the status and `Retry-After` count. `until` is the deadline for
+    retries, on the monotonic clock.
     """
-    status, asked = response.status_code, response.headers.get("Retry-After", "")
-    if not asked.isdecimal() or (status != TOO_MANY_REQUESTS and status < SERVER_ERROR):
+    status, header = response.status_code, response.headers.get("Retry-After", "")
+    if not header.isdecimal() or (status != TOO_MANY_REQUESTS and status < SERVER_ERROR):
         return None
-    seconds = max(1, int(asked))
+    seconds = max(1, int(header))
     return seconds if time.monotonic() + seconds <= until else None
 
 
 def can_i(verb: str, kind: Kind, namespace: str, commands: Commands) -> str:
-    """Return for people the command that checks a right, and whom to ask for it."""
+    """Return advice to check a permission with `kubectl auth can-i`, and to ask for it."""
     check = commands.kubectl("auth", "can-i", verb, kind.resource, namespace=namespace)
     return f"{check}    checks this right; ask the cluster's administrator for it"
 
@@ -168,13 +169,13 @@ def _causes(answer: Mapping[str, Any]) -> str:
 
 def _cause(error: Exception) -> str:
     """Return the text of the innermost error that has one."""
-    found: BaseException | None = error
+    cause: BaseException | None = error
     text = ""
-    while found is not None:
-        if isinstance(found, ssl.SSLCertVerificationError):
-            return f"its certificate is not trusted: {found.verify_message}"
-        text = str(found) or text
-        found = found.__cause__ or found.__context__
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return f"its certificate is not trusted: {cause.verify_message}"
+        text = str(cause) or text
+        cause = cause.__cause__ or cause.__context__
     if text:
         return text
     if isinstance(error, httpx2.ConnectTimeout):
@@ -185,7 +186,7 @@ def _cause(error: Exception) -> str:
 
 
 def because(error: SturdisError) -> Unseen:
-    """Return an error as the reason why a fact is missing."""
+    """Convert an error into the reason why a fact is missing."""
     if error.code == "cluster.forbidden":
         return Unseen(error.what)
     return Unseen(f"{error.what}: {error.why}")

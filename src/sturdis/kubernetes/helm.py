@@ -17,7 +17,7 @@ from sturdis.manifests import Manifest
 from sturdis.spec import Spec, overrides
 
 RECORD = "# sturdis values of"
-"""Begins the comment; NAMESPACE/NAME, a colon and JSON follow."""
+"""The prefix of the chart's comment. NAMESPACE/NAME, a colon and JSON follow it."""
 
 RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 """Annotation with the namespace of the Secrets in which Helm stores a release."""
@@ -27,9 +27,9 @@ class Installed(msgspec.Struct, frozen=True):
     """How a release differs from the base of its spec."""
 
     environment: dict[str, Any]
-    """The settings in which its environment differs."""
+    """The spec keys that the release's environment overrides."""
     values: dict[str, Any]
-    """The settings that were given as values."""
+    """The spec keys that Helm values override."""
 
 
 def deployed_labels(release: str) -> dict[str, str]:
@@ -54,9 +54,9 @@ def as_installed(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spe
         return spec
     formats.require_readable(f"the chart of {secret['metadata']['name']}", record[1])
     try:
-        found = msgspec.json.decode(record[1], type=Installed)
-        environment = {} if keep_environment else found.environment
-        return overrides.overridden(spec, environment | found.values)
+        installed = msgspec.json.decode(record[1], type=Installed)
+        environment = {} if keep_environment else installed.environment
+        return overrides.overridden(spec, environment | installed.values)
     except msgspec.DecodeError:
         return spec
 

@@ -29,16 +29,16 @@ FILES = {
     "cluster": ("certificate-authority",),
     "user": ("client-certificate", "client-key", "tokenFile"),
 }
-"""Keys with paths that are relative to their file."""
+"""The kubeconfig keys whose paths are relative to the kubeconfig file."""
 
 _IDENTITY_OR_ROUTE = re.compile(r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)")
-"""Keys that must not be ignored if we do not know them; kubectl ignores all unknown keys."""
+"""Unknown keys that may change the identity or the route, and so are refused, not ignored."""
 
 _Entry = TypeVar("_Entry", ClusterEntry, ContextEntry, UserEntry)
 
 
 def load(context: str | None) -> Selection:
-    """Return the cluster and user of a context; None: the current one.
+    """Return the cluster and user of a context. None selects the current context.
 
     Raises:
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
@@ -47,13 +47,13 @@ def load(context: str | None) -> Selection:
     if not files:
         if context is None and (account := _service_account()):
             return account
-        raise _none(f"{_named()}: no such file")
+        raise _no_cluster(f"{_configured_path()}: no such file")
     merged = _merged(files)
     name = merged["current-context"] if context is None else context
     if not name and context is None:
-        raise _none(f"{_named()} names no current context")
+        raise _no_cluster(f"{_configured_path()} names no current context")
     if name not in merged["contexts"]:
-        raise _unknown(name, list(merged["contexts"]))
+        raise _unknown_context(name, list(merged["contexts"]))
     chosen = _entry(merged, "context", name, ContextEntry)
     cluster = _entry(merged, "cluster", chosen.cluster, ClusterEntry)
     if "://" not in cluster.server:
@@ -136,7 +136,7 @@ def _exists(path: Path) -> bool:
     return True
 
 
-def _named() -> str:
+def _configured_path() -> str:
     return os.environ.get(VARIABLE) or USUAL
 
 
@@ -167,9 +167,11 @@ def _merged(paths: list[Path]) -> dict[str, Any]:
 
 
 def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) -> _Entry:
-    """Return an entry. As for kubectl, mistakes in entries that are not used do not matter."""
+    """Decode a named entry. As in kubectl, only the entries in use are validated."""
     if name not in merged[f"{kind}s"]:
-        raise unusable(f"the context names the {kind} {name}, which {_named()} does not define")
+        raise unusable(
+            f"the context names the {kind} {name}, which {_configured_path()} does not define"
+        )
     section = _normalise(merged[f"{kind}s"][name])
     try:
         entry = msgspec.convert(section, model)
@@ -235,7 +237,7 @@ def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
     return resolved
 
 
-def _none(why: str) -> ClusterError:
+def _no_cluster(why: str) -> ClusterError:
     return ClusterError(
         "cluster.none",
         "no cluster is selected",
@@ -244,7 +246,7 @@ def _none(why: str) -> ClusterError:
     )
 
 
-def _unknown(name: str, known: list[str]) -> ClusterError:
+def _unknown_context(name: str, known: list[str]) -> ClusterError:
     close = difflib.get_close_matches(name, known, n=1)
     meant = f"did you mean {close[0]}? " if close else ""
     return ClusterError(

@@ -14,7 +14,7 @@ class _Entry(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="keba
 
 
 class Extension(_Entry, frozen=True):
-    """Settings of another program."""
+    """A kubeconfig extension: named settings for another program."""
 
     name: str = ""
     extension: Any = None

@@ -1,7 +1,8 @@
-"""Passwords that changed in the Secret under a running server or sentinel, and how it learns them.
+"""Passes changed passwords from the Secret to a running server or sentinel.
 
-It keeps digests of its users' passwords, and takes further ones without a restart. It is asked from
-inside its container, which has the password that it was started with: none is passed on.
+Redis stores SHA-256 hashes of ACL passwords, and accepts more of them without a restart. The
+commands run inside the container, which still has its original password in its environment. So only
+hashes are sent to the pod.
 """
 
 import base64
@@ -21,7 +22,7 @@ from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
 SECONDS = 20.0
-"""Longest run of a script."""
+"""Timeout of each script that runs in a container."""
 
 CLI = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
@@ -37,10 +38,10 @@ for user; do
   acl getuser "$user" | grep -xE '[0-9a-f]{{64}}' | sed "s/^/$user /"
 done
 """
-"""Shows the digests of the users' passwords, a line for each."""
+"""A script that prints a `USER HASH` line for each password of the given ACL users."""
 
 LEARN = CLI + 'while [ $# -gt 1 ]; do acl setuser "$1" "#$2"; shift 2; done\n'
-"""Lets users in by further passwords; takes pairs of a user and a digest."""
+"""A script that adds ACL passwords. Its arguments are the port, then users and hashes in pairs."""
 
 RENEW = (
     CLI
@@ -54,23 +55,26 @@ password=$(printf %s "${STURDIS.variable}" | sed 's/[\\\\"]/\\\\&/g')
 printf 'config set masterauth "%s"\\n' "$password" | "$cli" -p "$port" --user {STURDIS.name}
 """
 )
-"""Ends a sentinel that logs in by an old password: its container starts with the new one. Then it
-gives that to the server beside it, which may have to follow another one."""
+"""A script that switches a sentinel's container to the new password.
+
+If the container has the old password, the script stops it, so that it restarts with the new one.
+Otherwise the script sets `masterauth` on the pod's server, which may have to replicate later.
+"""
 
 RENEW_SECONDS = 120.0
-"""Longest wait for a sentinel that is started again."""
+"""Time limit for a sentinel's container to restart with the new password."""
 
 USERS = {
     **{key: user.name for key, user in OWNERS.items()},
     metadata.PREVIOUS_KEY: APPLICATION.name,
 }
-"""Key of the Secret to the user whose password it holds."""
+"""The ACL user that each key of the Secret belongs to."""
 
 
 def unknown(
     cluster: Cluster, spec: Spec, pod: Ref, container: str, port: int = REDIS_PORT
 ) -> tuple[Login, ...] | Unseen:
-    """Return the passwords of the spec's Secret with which a server lets none of its users in.
+    """Return the passwords in the spec's Secret that a running server does not accept yet.
 
     Raises:
         ClusterError: The API server does not answer.
@@ -79,18 +83,18 @@ def unknown(
         return ()
     command = ("sh", "-c", SHOW, "sh", str(port), *dict.fromkeys(USERS.values()))
     try:
-        found = cluster.get(Ref(SECRET, spec.access.password_secret, spec.namespace))
-        ran = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+        secret = cluster.get(Ref(SECRET, spec.access.password_secret, spec.namespace))
+        result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
     except ClusterError as error:
         return errors.because(error)
-    known = set(ran.out.decode(errors="replace").splitlines())
+    known = set(result.out.decode(errors="replace").splitlines())
     if not known:
         return Unseen("the server does not show its users in its container")
-    users = {line.partition(" ")[0] for line in known}  # a sentinel has fewer
-    held = _logins((found or {}).get("data") or {})
+    users = {line.partition(" ")[0] for line in known}  # a sentinel has fewer users
+    in_secret = _logins((secret or {}).get("data") or {})
     return tuple(
         login
-        for login in held
+        for login in in_secret
         if login.user in users and f"{login.user} {login.digest}" not in known
     )
 
@@ -102,29 +106,29 @@ def _logins(data: dict[str, str]) -> Iterator[Login]:
 
 
 def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
-    """Let a sentinel and the server beside it log in to others by a new password.
+    """Make a pod's sentinel and server use a new password when they connect to their peers.
 
-    One that is restarted knows no other.
+    This is needed because a peer that has restarted accepts only the new password.
 
     Raises:
-        ClusterError: `cluster.refused`: that did not happen in time.
+        ClusterError: `cluster.refused`: the password was not switched in time.
     """
     command = ("sh", "-c", RENEW, "sh", str(REDIS_PORT), login.digest)
-    end, pause, said = time.monotonic() + RENEW_SECONDS, threading.Event(), ""
-    while time.monotonic() < end:
+    deadline, pause, last_error = time.monotonic() + RENEW_SECONDS, threading.Event(), ""
+    while time.monotonic() < deadline:
         try:
-            ran = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+            result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
         except ClusterError as error:  # it is being restarted
-            said = error.why
+            last_error = error.why
         else:
-            if ran.out.split() == [b"OK"]:
+            if result.out.split() == [b"OK"]:
                 return
-            said = (ran.err or ran.out).decode(errors="replace").strip()
+            last_error = (result.err or result.out).decode(errors="replace").strip()
         pause.wait(1)
     raise ClusterError(
         "cluster.refused",
         f"the sentinel of {pod} does not take the new password",
-        why=said or "its container was not restarted",
+        why=last_error or "its container was not restarted",
         do=cluster.commands.kubectl("delete", "pod", pod.name) + "    restarts it with the new one",
     )
 
@@ -132,19 +136,19 @@ def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
 def learn(
     cluster: Cluster, pod: Ref, container: str, logins: Sequence[Login], port: int = REDIS_PORT
 ) -> None:
-    """Let users in by these passwords too; those that they have stay valid.
+    """Add passwords to a running server's ACL users. Their old passwords stay valid.
 
     Raises:
         ClusterError: `cluster.refused`, or the container is not reached.
     """
     pairs = (word for login in logins for word in (login.user, login.digest))
     command = ("sh", "-c", LEARN, "sh", str(port), *pairs)
-    ran = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
-    if ran.out.split() != [b"OK"] * len(logins):
+    result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+    if result.out.split() != [b"OK"] * len(logins):
         raise ClusterError(
             "cluster.refused",
             f"the server of {pod} does not take the new passwords",
-            why=(ran.err or ran.out).decode(errors="replace").strip() or "it says nothing",
+            why=(result.err or result.out).decode(errors="replace").strip() or "it says nothing",
             do=cluster.commands.kubectl("delete", "pod", pod.name)
             + "    when seconds without a server suit you: it starts with the new ones",
         )

@@ -7,7 +7,7 @@ from sturdis.render.metadata import MANAGER
 
 TRACKING_ID = "argocd.argoproj.io/tracking-id"
 INSTANCE = "app.kubernetes.io/instance"
-"""Annotation, and label with the Application's name, by which Argo CD marks its objects."""
+"""The annotation and the label by which Argo CD tracks an Application's objects."""
 
 ARGO_MANAGERS = ("argocd-controller", "argocd-application-controller")
 FLUX_MANAGERS = ("kustomize-controller", "helm-controller")
@@ -30,7 +30,7 @@ def owners(manifest: Manifest) -> list[str]:
 
 
 def controller(manifest: Manifest) -> str:
-    """Return the object that controls this one and would revert changes; empty: none."""
+    """Return the controller that owns an object and would revert changes; empty if none."""
     for owner in manifest["metadata"].get("ownerReferences") or ():
         if owner.get("controller"):
             return f"{owner['kind']}/{owner['name']}"
@@ -38,12 +38,12 @@ def controller(manifest: Manifest) -> str:
 
 
 def helm_release(manifest: Manifest) -> str:
-    """Return the Helm release that an object belongs to; empty: none."""
+    """Return the Helm release that an object belongs to; empty if none."""
     return str((manifest["metadata"].get("annotations") or {}).get(HELM_RELEASE, ""))
 
 
 def git_keeper(manifest: Manifest, applications: Collection[str]) -> str:
-    """Return the GitOps tool that would revert changes to an object; empty: none is known.
+    """Return the GitOps tool that would revert changes to an object; empty if none is known.
 
     Args:
         manifest: The object.
@@ -54,9 +54,9 @@ def git_keeper(manifest: Manifest, applications: Collection[str]) -> str:
 
 def _git_keepers(manifest: Manifest, applications: Collection[str]) -> Iterator[str]:
     meta = manifest["metadata"]
-    labels, notes = meta.get("labels") or {}, meta.get("annotations") or {}
+    labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     managers = {field["manager"] for field in meta.get("managedFields") or ()}
-    if tracking := notes.get(TRACKING_ID):
+    if tracking := annotations.get(TRACKING_ID):
         yield f"Argo CD, Application {tracking.partition(':')[0]}"
     if labels.get(INSTANCE) in applications:
         yield f"Argo CD, Application {labels[INSTANCE]}"

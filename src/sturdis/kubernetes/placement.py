@@ -7,7 +7,7 @@ from sturdis.render.sentinel_conf import QUORUM
 
 
 def quorum_on_one_node(nodes: Mapping[str, str], commands: Commands) -> tuple[str, str] | None:
-    """Return which pods share a node, and how to spread them; None: no node has a quorum.
+    """Return evidence and advice if a quorum of pods shares one node, else None.
 
     Args:
         nodes: The node of each server's pod, by the pod's name.
@@ -16,10 +16,10 @@ def quorum_on_one_node(nodes: Mapping[str, str], commands: Commands) -> tuple[st
     for node in nodes.values():
         pods = [pod for pod in nodes if nodes[pod] == node]
         if len(pods) >= QUORUM:
-            seen = f"{', '.join(pods[:-1])} and {pods[-1]} run on node {node}"
+            evidence = f"{', '.join(pods[:-1])} and {pods[-1]} run on node {node}"
             delete = commands.kubectl("delete", "pod", pods[-1])
             return (
-                f"{seen}: if it is lost, no server accepts writes",
+                f"{evidence}: if it is lost, no server accepts writes",
                 f"{delete}    moves it, if a node without a server has room and can use its volume",
             )
     return None

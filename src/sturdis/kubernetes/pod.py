@@ -1,4 +1,4 @@
-"""The server's pod: its objects and logs, its passwords, and the view from inside."""
+"""Reads the server's pod: its events, logs and passwords, and facts from inside it."""
 
 import base64
 from collections.abc import Mapping, Sequence
@@ -20,19 +20,18 @@ from sturdis.spec import Spec
 from sturdis.units import parse_bytes
 
 LOOK_SECONDS = 30.0
-"""Longest run of the script in the pod."""
+"""Timeout of `SCRIPT` in the pod."""
 
 PING_SECONDS = 12
-"""Longest wait for a reply to PING, within the script: if a packet of DNS is lost, as happens on a
-busy node, the name is known after 5 s."""
+"""Timeout of the script's PING. It allows for lost DNS packets, which cost 5 s each."""
 
 ROUTED_SECONDS = 4
-"""How long a refused PING is tried again: a Service leads to a pod a moment after that is ready."""
+"""How long a refused connection is retried: a Service routes to a ready pod with some delay."""
 
 KIBI = 1024
 
 UNLIMITED = 2**62
-"""Version 1 of the cgroups writes a number from here on if there is no limit."""
+"""In cgroup v1, a memory limit of at least this many bytes means that there is none."""
 
 ASK = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
@@ -45,8 +44,10 @@ while
 do sleep 1; done
 echo "reply $reply"
 """
-"""Sends PING to host $1 and port $3, by default the server's, and prints the reply; redis-cli reads
-REDISCLI_AUTH."""
+"""A script that sends PING to host $1 and port $3 (default 6379), and prints the reply.
+
+redis-cli takes the password from REDISCLI_AUTH.
+"""
 
 SCRIPT = (
     """\
@@ -59,12 +60,12 @@ while read -r name number _unit; do echo "memory.${name%:} $number"; done < /pro
 """
     + ASK
 )
-"""Prints facts about the machine, and what `ASK` prints. $2: the data folder."""
+"""A script that prints memory and disk facts, then runs `ASK`. $2 is the data folder."""
 
 
 @dataclass(frozen=True)
 class PodView:
-    """What a pod shows from inside."""
+    """Facts gathered inside a pod: its memory and disk, and the result of a PING."""
 
     machine: Machine
     asked: PingFromPod
@@ -80,7 +81,7 @@ def look_from_pod(
     host: str,
     port: int = REDIS_PORT,
 ) -> PodView | Unseen:
-    """Run `SCRIPT` in a container.
+    """Read memory and disk facts inside a container, and send PING to `host` from there.
 
     Args:
         cluster: The cluster.
@@ -93,10 +94,10 @@ def look_from_pod(
     """
     command = ["sh", "-c", SCRIPT, "sh", host, folder, str(port)]
     try:
-        ran = streams.run_program(cluster, ref, container, command, seconds=LOOK_SECONDS)
+        result = streams.run_program(cluster, ref, container, command, seconds=LOOK_SECONDS)
     except ClusterError as error:
         return errors.because(error)
-    return read(ran, pod, container)
+    return read(result, pod, container)
 
 
 def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
@@ -138,17 +139,17 @@ def _limit(
     output: Mapping[str, str], pod: Manifest, container: str, memory: Mapping[str, int]
 ) -> tuple[int | Unseen, str]:
     """Return the lowest memory limit: of the node, the cgroup, or the container's resources."""
-    known: list[tuple[int, str]] = []
+    limits: list[tuple[int, str]] = []
     if "MemTotal" in memory:
-        known.append((memory["MemTotal"], "all memory of the node"))
+        limits.append((memory["MemTotal"], "all memory of the node"))
     cgroup = output.get("limit", "").strip()
     if cgroup.isdecimal() and int(cgroup) < UNLIMITED:
-        known.append((int(cgroup), "its cgroup"))
-    for found in pod["spec"]["containers"]:
-        limit = found.get("resources", {}).get("limits", {}).get("memory")
-        if found["name"] == container and limit:
-            known.append((parse_bytes(limit), "the container's limit"))
-    return min(known) if known else (Unseen("no MemTotal in /proc/meminfo"), "")
+        limits.append((int(cgroup), "its cgroup"))
+    for candidate in pod["spec"]["containers"]:
+        limit = candidate.get("resources", {}).get("limits", {}).get("memory")
+        if candidate["name"] == container and limit:
+            limits.append((parse_bytes(limit), "the container's limit"))
+    return min(limits) if limits else (Unseen("no MemTotal in /proc/meminfo"), "")
 
 
 def _sum(memory: Mapping[str, int], *names: str) -> int | Unseen:
@@ -163,17 +164,17 @@ def _commit_room(memory: Mapping[str, int]) -> int | Unseen:
     return max(0, limit - used)
 
 
-def _huge_pages(shown: str) -> str | Unseen | NotVisible:
-    if not shown.strip():
+def _huge_pages(content: str) -> str | Unseen | NotVisible:
+    if not content.strip():
         return NotVisible("its container does not show /sys/kernel/mm")
-    return shown.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {shown}")
+    return content.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {content}")
 
 
-def _disk_free(shown: str) -> int | Unseen:
-    match whole_numbers(shown):
+def _disk_free(output: str) -> int | Unseen:
+    match whole_numbers(output):
         case blocks, size:
             return blocks * size
-    return Unseen(f"stat -f: {shown.strip()}")
+    return Unseen(f"stat -f: {output.strip()}")
 
 
 def whole_numbers(shown: str) -> Sequence[int]:
@@ -207,9 +208,11 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
 
 
 def login(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterError | None:
-    """Return the password of the user sturdis, or why it cannot be read; None: there is none.
+    """Return the password of the ACL user `sturdis`; None if the deployment has none.
 
-    It is read through the API server, and kept only in memory.
+    If the Secret cannot be read, the error is returned instead of raised.
+
+    The password is read through the API server, and kept only in memory.
 
     Args:
         cluster: The cluster.
@@ -233,14 +236,14 @@ def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> 
             lacks the key.
     """
     ref = Ref(SECRET, secret, namespace)
-    found = cluster.get(ref)
-    data = (found or {}).get("data") or {}
+    manifest = cluster.get(ref)
+    data = (manifest or {}).get("data") or {}
     if encoded := data.get(key):
         return base64.b64decode(encoded).decode(errors="surrogateescape")
     raise ClusterError(
         "cluster.secret",
         f"{ref} has no password for the user {OWNERS[key].name}",
-        why=f"it has no key {key}" if found else "it does not exist",
+        why=f"it has no key {key}" if manifest else "it does not exist",
         do=f"{cluster.commands.sturdis('apply')}    shows how to create it",
     )
 
@@ -285,9 +288,9 @@ def denied(
 def _knows_passwords(pod: Manifest, container: str) -> bool:
     return any(
         variable["name"] == STURDIS.variable
-        for found in pod["spec"]["containers"]
-        for variable in found.get("env") or ()
-        if found["name"] == container
+        for candidate in pod["spec"]["containers"]
+        for variable in candidate.get("env") or ()
+        if candidate["name"] == container
     )
 
 
@@ -295,7 +298,7 @@ LOG_LINES = 20
 """Lines of a log that are read to explain why a container ended."""
 
 LAST_LINES = 2000
-"""Lines of a running server's log that are read: a quarter of a megabyte."""
+"""Lines of a running server's log that are read, about 250 kB."""
 
 
 def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
@@ -313,17 +316,17 @@ def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
 
 
 def logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
-    """Return for each container that ended the last lines of that run's log.
+    """Return the last log lines of each container's latest terminated run, by container name.
 
     Raises:
         ClusterError: The API server does not answer.
     """
-    found = {}
+    by_container = {}
     for status in container_statuses(pod):
         ended_now = "terminated" in (status.get("state") or {})
         if ended_now or "terminated" in (status.get("lastState") or {}):
-            found[status["name"]] = log(cluster, pod, status["name"], previous=not ended_now)
-    return found
+            by_container[status["name"]] = log(cluster, pod, status["name"], previous=not ended_now)
+    return by_container
 
 
 def log(
@@ -349,7 +352,7 @@ def log(
 
 
 def nodes_of_servers(cluster: Cluster, spec: Spec) -> dict[str, str]:
-    """Return the node of each server's pod that has one, by the pod's name.
+    """Return the node of each scheduled server pod, by the pod's name.
 
     Raises:
         ClusterError: The user may not read the pods, or the cluster does not answer.

@@ -33,7 +33,7 @@ SOCKET = "redis"
 """The socket's name in its folder."""
 
 SHORT = "/tmp"  # noqa: S108  a private folder is created in it
-"""Used for the socket if the path of TMPDIR is too long for one."""
+"""The fallback folder for the socket, if TMPDIR is too long for a Unix socket path."""
 
 CLOSE_SECONDS = 1.0
 """Longest wait for each connection to end on close."""
@@ -42,7 +42,7 @@ ERROR_SHOWN = 200
 """Characters of a kubelet's error that are shown."""
 
 BACKLOG = 1 << 20
-"""Bytes that may wait to be sent in one direction; until then no more are read for it."""
+"""Maximum bytes buffered in each direction. Reading pauses while the buffer is full."""
 
 
 class PortForward(AbstractContextManager["PortForward"]):
@@ -63,7 +63,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         self._port = port
         self._listener, self.path, self._folder = _listening()
         self.refusal: ClusterError | None = None
-        """Why the last connection failed; None: it was forwarded."""
+        """Why the last connection failed; None if it was forwarded."""
         self._end, self._ended = socket.socketpair()
         self._open: dict[socket.socket, threading.Thread] = {}
         self._thread = threading.Thread(target=self._accept, daemon=True)
@@ -168,7 +168,7 @@ def _summary(error: str) -> str:
 
 
 def _tls_in_tls(stream: Stream) -> str:
-    """Return the error that TLS runs inside TLS, or an empty string."""
+    """Return an error message if the stream is TLS inside TLS (an HTTPS proxy), else empty."""
     is_secured = stream.network.get_extra_info("ssl_object") is not None
     if not is_secured or isinstance(stream.network.get_extra_info("socket"), ssl.SSLSocket):
         return ""
@@ -186,7 +186,7 @@ class _Pump:
         self._to_local = bytearray()
         self._skip = {DATA: PORT_BYTES, ERRORS: PORT_BYTES}
         self._error = b""
-        self._over = False
+        self._finished = False
 
     def run(self) -> str:
         """Copy until either side ends, and return the kubelet's error, if any."""
@@ -196,24 +196,24 @@ class _Pump:
             self._local.settimeout(0)  # select waits instead
             self._remote.settimeout(0)
             with selectors.DefaultSelector() as selector:
-                while not self._over or self._to_local:
+                while not self._finished or self._to_local:
                     self._step(selector)
             self._to_pod += self._stream.close_frame()
             self._send_remote()
         return self._error.decode(errors="replace").strip()
 
     def _step(self, selector: selectors.BaseSelector) -> None:
-        more = not self._over  # after the end only received bytes are passed on
-        reads, writes = more and len(self._to_pod) < BACKLOG, bool(self._to_local)
-        _want(selector, self._local, read=reads, write=writes)
-        reads, writes = more and len(self._to_local) < BACKLOG, more and bool(self._to_pod)
-        _want(selector, self._remote, read=reads, write=writes)
+        is_open = not self._finished  # once a side has closed, only flush what was received
+        reads, writes = is_open and len(self._to_pod) < BACKLOG, bool(self._to_local)
+        _select_for(selector, self._local, read=reads, write=writes)
+        reads, writes = is_open and len(self._to_local) < BACKLOG, is_open and bool(self._to_pod)
+        _select_for(selector, self._remote, read=reads, write=writes)
         ready = {key.fileobj: events for key, events in selector.select()}
         if ready.get(self._local, 0) & selectors.EVENT_WRITE:
             del self._to_local[: self._local.send(self._to_local)]
         if ready.get(self._local, 0) & selectors.EVENT_READ:
             self._read_local()
-        if not self._over:
+        if not self._finished:
             self._read_remote()  # always: TLS may have buffered what select does not see
             self._send_remote()
 
@@ -221,11 +221,11 @@ class _Pump:
         if data := self._local.recv(READ_BYTES):
             self._to_pod += self._stream.encode(DATA, data)
         else:
-            self._over = True
+            self._finished = True
             self._to_local.clear()
 
     def _read_remote(self) -> None:
-        while len(self._to_local) < BACKLOG and not self._over:
+        while len(self._to_local) < BACKLOG and not self._finished:
             try:
                 data = self._remote.recv(READ_BYTES)
             except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -242,24 +242,26 @@ class _Pump:
     def _decode(self, data: bytes) -> None:
         messages, answer, ended = self._stream.decode(data)
         self._to_pod += answer
-        self._over |= ended
-        for channel, whole in messages:
+        self._finished |= ended
+        for channel, payload in messages:
             skipped = self._skip.get(channel, 0)
-            self._skip[channel] = max(0, skipped - len(whole))
+            self._skip[channel] = max(0, skipped - len(payload))
             if channel == DATA:
-                self._to_local += whole[skipped:]
+                self._to_local += payload[skipped:]
             elif channel == ERRORS:
-                self._error += whole[skipped:]
-                self._over |= bool(self._error)
+                self._error += payload[skipped:]
+                self._finished |= bool(self._error)
 
 
-def _want(selector: selectors.BaseSelector, of: socket.socket, *, read: bool, write: bool) -> None:
-    """Select a socket for reading, writing or both; for neither, not even its end is reported."""
+def _select_for(
+    selector: selectors.BaseSelector, sock: socket.socket, *, read: bool, write: bool
+) -> None:
+    """Set the events that a socket is selected for. With none, it is unregistered."""
     events = (selectors.EVENT_READ if read else 0) | (selectors.EVENT_WRITE if write else 0)
-    known = of in selector.get_map()
-    if known and events:
-        selector.modify(of, events)
-    elif known:
-        selector.unregister(of)
+    is_registered = sock in selector.get_map()
+    if is_registered and events:
+        selector.modify(sock, events)
+    elif is_registered:
+        selector.unregister(sock)
     elif events:
-        selector.register(of, events)
+        selector.register(sock, events)

@@ -1,4 +1,4 @@
-"""Progress of a deployment until it serves."""
+"""Tracks a deployment's rollout until it accepts connections."""
 
 from collections.abc import Sequence
 
@@ -14,36 +14,36 @@ SPARE_SECONDS = 120.0
 
 
 PATIENCE_SECONDS = 3.0
-"""How long a trouble must last before it is reported, since many resolve themselves."""
+"""How long a problem must last before it is reported, since many resolve themselves."""
 
 
 class Progress(Struct, frozen=True):
-    """How far a deployment has come that does not serve yet."""
+    """The progress of a deployment that is not ready yet."""
 
     seconds: float
     """Time since it was applied."""
     stage: str
     """What it waits for, in a few words."""
     troubles: tuple[Trouble, ...]
-    """What has kept it from serving for a while."""
+    """The problems that keep it from becoming ready."""
 
     def overdue(self, code: str, what: str, do: str) -> ClusterError:
-        """Return the error that it took too long; `do` counts only if there are no troubles."""
+        """Return the timeout error. The advice is the first problem's, or `do` if there is none."""
         why = "\n".join(f"{trouble.what}: {trouble.why}" for trouble in self.troubles)
         do = self.troubles[0].do if self.troubles else do
         return ClusterError(code, what, why=why or self.stage, do=do)
 
 
 class TroubleTimer:
-    """Remembers since when each trouble has lasted."""
+    """Remembers when each problem first appeared, to filter out transient ones."""
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
 
     def lasting(self, troubles: Sequence[Trouble], seconds: float) -> tuple[Trouble, ...]:
-        """Return the troubles that have lasted for a while; `seconds` is the time by any clock."""
-        abouts = {trouble.about for trouble in troubles}
-        self._since = {key: self._since.get(key, seconds) for key in abouts}
+        """Return the problems that have lasted `PATIENCE_SECONDS`; `seconds` is the time now."""
+        keys = {trouble.about for trouble in troubles}
+        self._since = {key: self._since.get(key, seconds) for key in keys}
         return tuple(
             trouble
             for trouble in troubles
@@ -60,15 +60,15 @@ def serves(state: DeploymentState) -> bool:
 
 
 def is_available(state: DeploymentState) -> bool:
-    """Return whether it serves, and each of several pods has been ready for its `minReadySeconds`.
+    """Return whether the deployment serves, and every pod has passed its `minReadySeconds`.
 
-    Until then no sentinel may know of a replica that it could promote.
+    Before that, the sentinels may not know any replica that they could promote.
     """
     if not serves(state) or state.stateful_set is None:
         return False
-    wanted, found = state.stateful_set["spec"], state.stateful_set.get("status") or {}
-    steady = found.get("availableReplicas", 0) >= wanted.get("replicas", 1)
-    return steady or not wanted.get("minReadySeconds")
+    spec, status = state.stateful_set["spec"], state.stateful_set.get("status") or {}
+    steady = status.get("availableReplicas", 0) >= spec.get("replicas", 1)
+    return steady or not spec.get("minReadySeconds")
 
 
 def is_observed(stateful_set: Manifest) -> bool:
@@ -78,7 +78,7 @@ def is_observed(stateful_set: Manifest) -> bool:
 
 
 def stage(state: DeploymentState) -> str:
-    """Return what is waited for, in a few words."""
+    """Return what the rollout is waiting for, in a few words."""
     stateful_set, pod = state.stateful_set, state.pod
     if stateful_set is None or not is_observed(stateful_set):
         return "Kubernetes has not processed the StatefulSet yet"
@@ -86,10 +86,10 @@ def stage(state: DeploymentState) -> str:
         return "the pod has not been created yet"
     if pod["metadata"].get("deletionTimestamp") or not is_current(stateful_set, pod):
         return "the previous pod is terminating"
-    return _of_the_pod(state, pod)
+    return _pod_stage(state, pod)
 
 
-def _of_the_pod(state: DeploymentState, pod: Manifest) -> str:
+def _pod_stage(state: DeploymentState, pod: Manifest) -> str:
     claim, node = state.claim, pod["spec"].get("nodeName")
     if claim is not None and (claim.get("status") or {}).get("phase") != "Bound":
         return f"claim {claim['metadata']['name']} is waiting for a volume"
@@ -102,7 +102,7 @@ def _of_the_pod(state: DeploymentState, pod: Manifest) -> str:
 
 
 def _container_trouble(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
-    """Return what one container waits for; empty: it is ready."""
+    """Return what one container is waiting for; empty if it is ready."""
     name, phase = status["name"], status.get("state") or {}
     if status.get("ready"):
         return ""

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 
 def from_environment(server: str, environ: Mapping[str, str]) -> str:
-    """Return the URL of the proxy for a server; empty: it is reached directly.
+    """Return the URL of the proxy for a server; empty for a direct connection.
 
     Unlike Python's HTTP clients, kubectl ignores ALL_PROXY, never sends loopback traffic to a
     proxy, and takes networks such as 10.0.0.0/8 in NO_PROXY.

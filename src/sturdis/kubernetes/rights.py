@@ -11,12 +11,12 @@ from sturdis.units import joined
 
 
 class Right(Struct, frozen=True):
-    """A right as Kubernetes' RBAC defines it."""
+    """An RBAC permission."""
 
     verb: str
     kind: Kind
     namespace: str
-    """Empty: the whole cluster."""
+    """Empty for a cluster-wide permission."""
 
     def __str__(self) -> str:
         where = f" in namespace {self.namespace}" if self.namespace else ""
@@ -29,7 +29,7 @@ StatefulSetAutoDeletePVC)."""
 
 
 RIGHTS_SHOWN = 8
-"""Missing rights that an error names; further ones are counted."""
+"""Maximum number of missing permissions that an error names; the rest are counted."""
 
 
 def refuse_old(version: tuple[int, int]) -> None:

@@ -26,7 +26,7 @@ ANSWER_SECONDS = 30.0
 """Longest wait for an answer: as long as an admission webhook may take."""
 
 BUSY_SECONDS = 30.0
-"""Longest time for which a request is repeated because the API server asks for that."""
+"""Time limit for retrying a request that the API server answers with Retry-After."""
 
 
 class Session:
@@ -95,7 +95,7 @@ class Session:
 
     @contextmanager
     def stream(self, where: str, **request: Any) -> Iterator[httpx2.Response]:
-        """Yield a response to read piece by piece, until it ends or `close` interrupts it.
+        """Yield a streaming GET response, which `close` can interrupt from another thread.
 
         Args:
             where: The path.
@@ -106,17 +106,17 @@ class Session:
             httpx2.HTTPError: The API server cannot be reached, or the connection broke.
         """
         with self._request(), self._http.stream("GET", where, **request) as response:
-            carrier = response.extensions["network_stream"].get_extra_info("socket")
+            sock = response.extensions["network_stream"].get_extra_info("socket")
             with self._lock:
-                self._streams.add(carrier)
-                is_late = self._closed.is_set()
+                self._streams.add(sock)
+                was_closed = self._closed.is_set()
             try:
-                if is_late:
+                if was_closed:
                     raise httpx2.ReadError("the connection was closed by this program")
                 yield response
             finally:
                 with self._lock:
-                    self._streams.discard(carrier)
+                    self._streams.discard(sock)
 
     def json(
         self,
@@ -150,7 +150,7 @@ class Session:
         return self._object(response, "kind")
 
     def document(self, where: str, key: str) -> Manifest:
-        """Return a document of the API server itself, which must contain `key`.
+        """Return a discovery document, such as /version, which must contain `key`.
 
         Raises:
             ClusterError: It is refused, or not answered.
@@ -212,7 +212,7 @@ class Session:
     def lines(
         self, ref: Ref, params: Mapping[str, str], verb: str, seconds: float
     ) -> Iterator[str]:
-        """Yield the lines of an answer that continues for `seconds`.
+        """Yield the lines of a streaming response, such as a watch, that lasts `seconds`.
 
         Raises:
             ClusterError: It is refused, or breaks off.
@@ -257,14 +257,14 @@ def root(kind: Kind) -> str:
 
 
 def path(ref: Ref) -> str:
-    """Return the path of an object, or without a name of its kind."""
+    """Return the API path of an object, or of its collection if `ref` has no name."""
     within = f"/namespaces/{ref.namespace}" if ref.namespace and ref.kind.namespaced else ""
     name = f"/{ref.name}" if ref.name else ""
     return f"{root(ref.kind)}{within}/{ref.kind.plural}{name}"
 
 
 def selecting(labels: Mapping[str, str] | None, fields: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the parameters that restrict a list or watch."""
+    """Return the label and field selector parameters of a list or watch."""
 
     def joined(table: Mapping[str, str]) -> str:
         return ",".join(f"{key}={value}" for key, value in table.items())

@@ -81,7 +81,7 @@ class Stream:
 def open_stream(
     cluster: Cluster, pod: Ref, part: str, params: Sequence[tuple[str, str]]
 ) -> Iterator[Stream]:
-    """Yield a stream to a part of a pod such as `exec`, and close it at the end of the block.
+    """Yield a WebSocket to a pod's subresource, such as `exec`, and close it after the block.
 
     Raises:
         ClusterError: The API server or the kubelet refuses it.
@@ -124,7 +124,7 @@ STDOUT, STDERR, ENDING = 1, 2, 3
 """Channels: the program's output, and how it ended."""
 
 MOST_BYTES = 16 << 20
-"""Longest output that is accepted."""
+"""Maximum size of a program's output."""
 
 NOT_KNOWN = -1
 """The status of a program that failed without an exit status, or was left running."""
@@ -149,31 +149,31 @@ def run_program(
         pod: The pod.
         container: The container's name.
         command: The program and its arguments, without a shell.
-        seconds: Longest run; after that the program is left running.
+        seconds: The timeout. The program is left running after it.
 
     Raises:
         ClusterError: The user may not do that, the container is not running, or time ran out.
     """
     params = [("command", word) for word in command]
     params += [("container", container), ("stdout", "true"), ("stderr", "true")]
-    written = {STDOUT: b"", STDERR: b"", ENDING: b""}
-    because = functools.partial(exec_failed, cluster.commands, pod, container)
+    output = {STDOUT: b"", STDERR: b"", ENDING: b""}
+    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
     deadline = time.monotonic() + seconds
     with open_stream(cluster, pod, "exec", params) as stream:
         ended = False
-        while not ended and not written[ENDING]:
+        while not ended and not output[ENDING]:
             try:
-                left = max(0.001, deadline - time.monotonic())
-                arrived = stream.network.read(READ_BYTES, timeout=left)
-                messages, answer, ended = stream.decode(arrived)
-                stream.network.write(answer, timeout=left)
+                remaining = max(0.001, deadline - time.monotonic())
+                received = stream.network.read(READ_BYTES, timeout=remaining)
+                messages, answer, ended = stream.decode(received)
+                stream.network.write(answer, timeout=remaining)
             except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
                 raise errors.lost(cluster.server, error) from error
             for channel, data in messages:
-                written[channel] = written.get(channel, b"") + data
-            if sum(map(len, written.values())) > MOST_BYTES:
-                raise because(f"it wrote more than {MOST_BYTES >> 20} MiB")
-    return ProgramResult(exit_status(written[ENDING], because), written[STDOUT], written[STDERR])
+                output[channel] = output.get(channel, b"") + data
+            if sum(map(len, output.values())) > MOST_BYTES:
+                raise make_error(f"it wrote more than {MOST_BYTES >> 20} MiB")
+    return ProgramResult(exit_status(output[ENDING], make_error), output[STDOUT], output[STDERR])
 
 
 def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
@@ -188,12 +188,12 @@ def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
     """
     if not ending:
         raise because("the stream ended before the program did")
-    ended = json.loads(ending)
-    if ended.get("status") == "Success":
+    status = json.loads(ending)
+    if status.get("status") == "Success":
         return 0
-    if ended.get("reason") != "NonZeroExitCode":
-        raise because(str(ended.get("message", "")).strip())
-    causes = (ended.get("details") or {}).get("causes") or ()
+    if status.get("reason") != "NonZeroExitCode":
+        raise because(str(status.get("message", "")).strip())
+    causes = (status.get("details") or {}).get("causes") or ()
     codes = (cause.get("message", "") for cause in causes if cause.get("reason") == "ExitCode")
     return next((int(code) for code in codes if code.isdecimal()), NOT_KNOWN)
 
@@ -252,24 +252,24 @@ def attach_program(
             raise errors.lost(cluster.server, error) from error
     if program.is_left:
         return NOT_KNOWN
-    because = functools.partial(exec_failed, cluster.commands, pod, container)
-    return exit_status(program.ending, because)
+    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
+    return exit_status(program.ending, make_error)
 
 
 class _AttachedProgram:
-    """Passes input and output of a program on, in one thread, until either side ends."""
+    """Relays a remote program's input and output, in one thread, until either side closes."""
 
     def __init__(
         self,
         stream: Stream,
-        given: int,
-        wrote: Callable[[int, bytes], None],
-        last: bytes | None,
+        input_fd: int,
+        on_output: Callable[[int, bytes], None],
+        final_input: bytes | None,
     ) -> None:
         self._stream = stream
-        self._given = given
-        self._wrote = wrote
-        self._last = last
+        self._input_fd = input_fd
+        self._on_output = on_output
+        self._final_input = final_input
         self.ending = b""
         self.is_left = False
         """Whether the program was left running."""
@@ -279,33 +279,33 @@ class _AttachedProgram:
         ended = self._receive()  # the handshake may have read more than its answer
         with selectors.DefaultSelector() as selector:
             selector.register(remote, selectors.EVENT_READ)
-            selector.register(self._given, selectors.EVENT_READ)
+            selector.register(self._input_fd, selectors.EVENT_READ)
             while not (ended or self.ending or self.is_left):
                 for key, _events in selector.select():
                     if key.fileobj is remote:
                         ended = self._receive() or self._receive_buffered(remote)
                     elif not self._send_input():
-                        selector.unregister(self._given)
+                        selector.unregister(self._input_fd)
 
     def _send_input(self) -> bool:
-        """Send available input; False: there is no more."""
-        data = os.read(self._given, READ_BYTES)
-        if not data and self._last is None:
+        """Send the available input. Return False at its end."""
+        data = os.read(self._input_fd, READ_BYTES)
+        if not data and self._final_input is None:
             self.is_left = True
             self._write(self._stream.close_frame())
-        elif data or self._last:
-            self._write(self._stream.encode(STDIN, data or self._last or b""))
+        elif data or self._final_input:
+            self._write(self._stream.encode(STDIN, data or self._final_input or b""))
         return bool(data)
 
     def _receive_buffered(self, remote: object) -> bool:
-        """Receive what TLS has buffered, which `select` does not see; True: the stream ended."""
+        """Read data buffered by TLS, which `select` misses. Return whether the stream ended."""
         while isinstance(remote, ssl.SSLSocket) and remote.pending():
             if self._receive():
                 return True
         return False
 
     def _receive(self) -> bool:
-        """Receive and pass on output; True: the stream ended."""
+        """Receive output and pass it on. Return whether the stream ended."""
         arrived = self._stream.network.read(READ_BYTES, timeout=HANDSHAKE_SECONDS)
         messages, answer, ended = self._stream.decode(arrived)
         if answer:
@@ -314,7 +314,7 @@ class _AttachedProgram:
             if channel == ENDING:
                 self.ending += data
             elif channel in {STDOUT, STDERR} and data:
-                self._wrote(channel, data)
+                self._on_output(channel, data)
         return ended
 
     def _write(self, frame: bytes) -> None:

@@ -43,7 +43,7 @@ class Transport(httpx2.BaseTransport):
         self._proxy = _proxy(selection.cluster)
         self._lock = threading.Lock()
         self._pools: dict[bytes, httpx2.HTTPTransport] = {}
-        """By client certificate, which belongs to a connection. Old ones may still have streams."""
+        """A connection pool for each client certificate. Old pools may still have open streams."""
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         """Send a request; after a 401, once more if there are newer credentials."""
@@ -105,7 +105,8 @@ def impersonation_headers(user: UserEntry) -> list[tuple[bytes, bytes]]:
     headers += [("Uid", user.as_uid)] if user.as_uid else []
     headers += [("Group", group) for group in user.as_groups]
     for key, values in user.as_user_extra.items():
-        escaped = quote(key, safe="!#$&'*+^`|")  # the characters of a header's name, but %
+        # all characters that a header name allows, except %
+        escaped = quote(key, safe="!#$&'*+^`|")
         headers += [(f"Extra-{escaped}", value) for value in values]
     if headers and not user.as_user:
         raise unusable("as-uid, as-groups and as-user-extra need a user to impersonate, in `as`")

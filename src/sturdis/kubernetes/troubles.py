@@ -21,13 +21,13 @@ class LogMeaning(Struct, frozen=True):
     why: str
     do: str
     is_complete: bool = False
-    """Whether the lines of the log would only repeat it."""
+    """Whether `why` says it all, so that the log lines need not be shown."""
 
 
 OURS = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
 WHY = re.compile(r"^why: +(?P<text>.*)$", re.MULTILINE)
 DO = re.compile(r"^do: +(?P<text>.*)$", re.MULTILINE)
-"""The error that the start script prints if it does not start the server."""
+"""The three lines of the error that the pod's start script prints when it refuses to start."""
 
 KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     (
@@ -95,17 +95,19 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
         LogMeaning("the server ran out of memory", "raise memory.limit in the spec"),
     ),
 )
-"""Log lines and what they mean, in the order of the search: of Redis 7.0 to 8.0 and Valkey 8.1 to
-9.1, of sh, and of container runtimes."""
+"""Log patterns and their meanings. The first match wins.
+
+They come from Redis 7.0 to 8.0, Valkey 8.1 to 9.1, sh, and container runtimes.
+"""
 
 
 def log_meaning(log: str) -> LogMeaning | None:
-    """Return what the last lines of a log mean; None: not known."""
-    ours = list(OURS.finditer(log))
-    if ours:
-        message = log[ours[-1].start() :]
+    """Return the cause of an exit that a log's last lines show; None if not recognised."""
+    script_errors = list(OURS.finditer(log))
+    if script_errors:
+        message = log[script_errors[-1].start() :]
         why, do = WHY.search(message), DO.search(message)
-        what = ours[-1]["what"]
+        what = script_errors[-1]["what"]
         return LogMeaning(
             f"{what}: {why['text']}" if why else what,
             do["text"] if do else f"{sturdis()} verify    shows the details",
@@ -116,18 +118,20 @@ def log_meaning(log: str) -> LogMeaning | None:
 
 NOT_PULLED = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 NOT_MADE = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
-"""Reasons for which a container waits (Kubernetes, kubelet, images/types.go and
-container/sync_result.go)."""
+"""The kubelet's waiting reasons when an image cannot be pulled, or a container not created.
+
+See images/types.go and container/sync_result.go in the kubelet's source.
+"""
 
 KILLED = 137
 """128 + SIGKILL, sent by the kernel or the kubelet."""
 
 LINES_SHOWN = 6
-"""Most lines of a log that are shown."""
+"""Maximum number of log lines that are shown."""
 
 
 class DeploymentState(Struct, frozen=True):
-    """The objects of a deployment at one moment; None: it does not exist or may not be read."""
+    """A deployment's objects at one moment. Each is None if it is missing or not readable."""
 
     stateful_set: Manifest | None = None
     pod: Manifest | None = None
@@ -135,7 +139,7 @@ class DeploymentState(Struct, frozen=True):
     events: Sequence[Manifest] = ()
     """All events of the namespace, in any order."""
     logs: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """For each container the last lines of its latest run that ended."""
+    """The last log lines of each container's latest terminated run."""
     archiver: Manifest | None = None
     """The archiver's newest pod."""
 
@@ -144,7 +148,7 @@ class Trouble(Struct, frozen=True):
     """Something that keeps a deployment from serving."""
 
     about: str
-    """Identifies the trouble while its texts change: `claim`, `image redis`."""
+    """A key that stays the same while the messages change, such as `claim` or `image redis`."""
     what: str
     why: str
     """The evidence."""
@@ -160,28 +164,28 @@ def _troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
     if state.pod is None:
         yield from _not_created(state, commands)
     elif not _is_owned(state, state.pod):
-        yield from _not_taken(state, state.pod, commands)
-    yield from _of_the_claim(state, commands)
+        yield from _not_adopted(state, state.pod, commands)
+    yield from _claim_troubles(state, commands)
     if state.pod is not None:
-        yield from _of_the_schedule(state, state.pod, commands)
-        yield from _of_the_volumes(state, state.pod, commands)
-        yield from _of_the_archive(state, state.pod, commands)
+        yield from _scheduling_troubles(state, state.pod, commands)
+        yield from _volume_troubles(state, state.pod, commands)
+        yield from _restore_troubles(state, state.pod, commands)
         for status in container_statuses(state.pod):
-            yield from _of_a_container(state, state.pod, status, commands)
+            yield from _container_troubles(state, state.pod, status, commands)
 
 
 def container_statuses(pod: Manifest) -> Sequence[Manifest]:
     """Return the status of each container."""
-    found: Sequence[Manifest] = (pod.get("status") or {}).get("containerStatuses") or ()
-    return found
+    statuses: Sequence[Manifest] = (pod.get("status") or {}).get("containerStatuses") or ()
+    return statuses
 
 
 def is_restoring(pod: Manifest) -> bool:
-    """Return whether a pod has no data, and gets or waits for that of its archive."""
+    """Return whether a pod's init container is restoring, or waiting to restore, the archive."""
     statuses = (pod.get("status") or {}).get("initContainerStatuses") or ()
     return any(
-        one["name"] == metadata.RESTORING and "running" in (one.get("state") or {})
-        for one in statuses
+        status["name"] == metadata.RESTORING and "running" in (status.get("state") or {})
+        for status in statuses
     )
 
 
@@ -197,18 +201,18 @@ def latest(
         container: The container of a pod that the event must be about; empty: any or none.
     """
     uid = None if about is None else about["metadata"].get("uid")
-    part = f"spec.containers{{{container}}}" if container else None
-    found = [
+    field_path = f"spec.containers{{{container}}}" if container else None
+    matching = [
         event
         for event in state.events
         if event.get("reason") in reasons
-        and (on := event.get("involvedObject") or {}).get("uid") == uid
-        and part in {None, on.get("fieldPath")}
+        and (involved := event.get("involvedObject") or {}).get("uid") == uid
+        and field_path in {None, involved.get("fieldPath")}
     ]
-    return max(found, key=_when, default=None)
+    return max(matching, key=_event_time, default=None)
 
 
-def _when(event: Manifest) -> str:
+def _event_time(event: Manifest) -> str:
     moment = event.get("lastTimestamp") or event.get("eventTime")
     return str(moment or event["metadata"].get("creationTimestamp") or "")
 
@@ -230,7 +234,7 @@ def _is_owned(state: DeploymentState, pod: Manifest) -> bool:
     return uid is None or any(owner.get("uid") == uid for owner in owners)
 
 
-def _not_taken(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
     event = latest(state, state.stateful_set, "FailedUpdate", "FailedCreate")
     if event is not None:
         name = pod["metadata"]["name"]
@@ -241,7 +245,7 @@ def _not_taken(state: DeploymentState, pod: Manifest, commands: Commands) -> Ite
         )  # fmt: skip
 
 
-def _of_the_claim(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
+def _claim_troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
     claim = state.claim
     if claim is None or (claim.get("status") or {}).get("phase") in {None, "Bound"}:
         return
@@ -272,7 +276,7 @@ def _of_the_claim(state: DeploymentState, commands: Commands) -> Iterator[Troubl
             event["message"],
             f"check whether the provisioner of class {storage} is running, and read its log",
         )
-    elif event["reason"] != "WaitForFirstConsumer":  # normal: the volume follows the pod
+    elif event["reason"] != "WaitForFirstConsumer":  # normal until the pod is scheduled
         yield Trouble(
             "claim",
             f"claim {name} cannot get a volume",
@@ -281,7 +285,7 @@ def _of_the_claim(state: DeploymentState, commands: Commands) -> Iterator[Troubl
         )
 
 
-def _of_the_schedule(
+def _scheduling_troubles(
     state: DeploymentState, pod: Manifest, commands: Commands
 ) -> Iterator[Trouble]:
     conditions = (pod.get("status") or {}).get("conditions") or ()
@@ -289,7 +293,7 @@ def _of_the_schedule(
         if condition["type"] != "PodScheduled" or condition["status"] == "True":
             continue
         message = condition.get("message", "")
-        if "unbound" in message and next(_of_the_claim(state, commands), None):
+        if "unbound" in message and next(_claim_troubles(state, commands), None):
             return  # reported in more detail for the claim
         yield Trouble(
             "node",
@@ -312,9 +316,11 @@ def _scheduling_advice(message: str, commands: Commands) -> str:
     return f"{commands.kubectl('get', 'events')}; {describe}"
 
 
-def _of_the_volumes(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _volume_troubles(
+    state: DeploymentState, pod: Manifest, commands: Commands
+) -> Iterator[Trouble]:
     is_waiting = any(
-        _waiting(status) in {"ContainerCreating", "PodInitializing"}
+        _waiting_reason(status) in {"ContainerCreating", "PodInitializing"}
         for status in container_statuses(pod)
     )
     event = latest(state, pod, "FailedAttachVolume", "FailedMount", "FailedCreatePodSandBox")
@@ -330,7 +336,9 @@ def _of_the_volumes(state: DeploymentState, pod: Manifest, commands: Commands) -
     yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], do)
 
 
-def _of_the_archive(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _restore_troubles(
+    state: DeploymentState, pod: Manifest, commands: Commands
+) -> Iterator[Trouble]:
     if not is_restoring(pod):
         return
     name = pod["metadata"]["name"]
@@ -349,9 +357,11 @@ def _of_the_archive(state: DeploymentState, pod: Manifest, commands: Commands) -
 
 
 def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | None:
-    """Return why the archiver's container does not run; None: it does, or no cause is seen."""
+    """Return why the archiver's container is not running; None if it is, or no cause shows."""
     pod = state.archiver
-    if pod is None or any("running" in (one.get("state") or {}) for one in container_statuses(pod)):
+    if pod is None or any(
+        "running" in (status.get("state") or {}) for status in container_statuses(pod)
+    ):
         return None
     cause = next(_troubles(DeploymentState(pod=pod, events=state.events), commands), None)
     if cause is None:
@@ -367,10 +377,10 @@ def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | No
     return cause
 
 
-def _of_a_container(
+def _container_troubles(
     state: DeploymentState, pod: Manifest, status: Manifest, commands: Commands
 ) -> Iterator[Trouble]:
-    name, reason = status["name"], _waiting(status)
+    name, reason = status["name"], _waiting_reason(status)
     message = ((status.get("state") or {}).get("waiting") or {}).get("message", reason)
     if reason in NOT_PULLED:
         event = latest(state, pod, "Failed", container=name)
@@ -389,7 +399,7 @@ def _of_a_container(
             message,
             _container_advice(message, commands),
         )
-    elif ended := _ended(status):
+    elif ended := _last_termination(status):
         yield _crash(state, status, ended, commands)
     elif status.get("started") and not status.get("ready"):
         yield from _unhealthy(state, pod, name, commands)
@@ -404,17 +414,17 @@ def _container_advice(message: str, commands: Commands) -> str:
     return commands.kubectl("describe", "pod")
 
 
-def _waiting(status: Manifest) -> str:
+def _waiting_reason(status: Manifest) -> str:
     return str(((status.get("state") or {}).get("waiting") or {}).get("reason", ""))
 
 
-def _ended(status: Manifest) -> Mapping[str, Any]:
-    """Return how the container's last run ended; empty: it is ready again, or never ended."""
+def _last_termination(status: Manifest) -> Mapping[str, Any]:
+    """Return how the container last terminated; empty if it is ready or never terminated."""
     state, last = status.get("state") or {}, status.get("lastState") or {}
     if status.get("ready"):
         return {}
-    found: Mapping[str, Any] = state.get("terminated") or last.get("terminated") or {}
-    return found
+    terminated: Mapping[str, Any] = state.get("terminated") or last.get("terminated") or {}
+    return terminated
 
 
 def _crash(

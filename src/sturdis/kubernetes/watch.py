@@ -35,7 +35,7 @@ def wait(
         states: Its states over time; the wait ends with them.
         is_done: Returns whether a state is the wanted one.
         explain: Returns what a state waits for in a few words, and its troubles.
-        waiting: Called with the progress at every other state.
+        waiting: Called with the progress for each state that is not the wanted one.
 
     Returns:
         The wanted state; or the progress when the time was over.
@@ -51,14 +51,14 @@ def wait(
 
 
 def archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
-    """Return the archiver's newest pod that is not terminating; None: there is none.
+    """Return the archiver's newest pod that is not terminating; None if there is none.
 
     Raises:
         ClusterError: The user may not list pods, or the API server does not answer.
     """
     pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
-    staying = (one for one in pods if not one["metadata"].get("deletionTimestamp"))
-    return max(staying, key=lambda one: str(one["metadata"]["creationTimestamp"]), default=None)
+    staying = (pod for pod in pods if not pod["metadata"].get("deletionTimestamp"))
+    return max(staying, key=lambda pod: str(pod["metadata"]["creationTimestamp"]), default=None)
 
 
 @dataclass
@@ -69,13 +69,13 @@ class DeploymentWatch:
     spec: Spec
     seconds: float
     member: int | None = None
-    """Number of the only pod to watch, with its claim; None: all."""
+    """The ordinal of the only pod to watch, with its PVC; None watches all."""
     _changes: "queue.SimpleQueue[Manifest | ClusterError]" = field(
         default_factory=queue.SimpleQueue, init=False
     )
     _stopped: threading.Event = field(default_factory=threading.Event, init=False)
     _logs: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
-    """For each container the id of its latest run that ended, and the last lines of its log."""
+    """By container name, the ID and last log lines of its latest terminated run."""
 
     def scenes(self) -> Iterator[DeploymentState]:
         """Yield the state at every change, and each second, until the time is over.
@@ -90,9 +90,9 @@ class DeploymentWatch:
         for ref in (*refs, Ref(EVENT, "", self.spec.namespace)):
             threading.Thread(target=self._watch, args=(ref,), daemon=True).start()
         live = {
-            (ref.kind.kind, ref.name): found
+            (ref.kind.kind, ref.name): manifest
             for ref in refs
-            if (found := self.cluster.get(ref)) is not None
+            if (manifest := self.cluster.get(ref)) is not None
         }
         try:
             yield from self._gathered(live)
@@ -161,12 +161,12 @@ class DeploymentWatch:
     def _read_logs(self, pod: Manifest | None) -> dict[str, str]:
         for status in () if pod is None else container_statuses(pod):
             state, last = status.get("state") or {}, status.get("lastState") or {}
-            now, before = state.get("terminated"), last.get("terminated")
-            ended = now or before
-            known = self._logs.get(status["name"], ("", ""))[0]
-            if pod is not None and ended and ended.get("containerID", "?") != known:
+            current, previous = state.get("terminated"), last.get("terminated")
+            ended = current or previous
+            cached_id = self._logs.get(status["name"], ("", ""))[0]
+            if pod is not None and ended and ended.get("containerID", "?") != cached_id:
                 self._logs[status["name"]] = (
                     ended.get("containerID", "?"),
-                    kubernetes_pod.log(self.cluster, pod, status["name"], previous=not now),
+                    kubernetes_pod.log(self.cluster, pod, status["name"], previous=not current),
                 )
         return {name: text for name, (_run, text) in self._logs.items()}
