@@ -15,7 +15,9 @@ def from_environment(server: str, environ: Mapping[str, str]) -> str:
     host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
     proxy = _variable(environ, f"{url.scheme}_proxy")
     exempt = ["127.0.0.0/8", "::1", *_variable(environ, "no_proxy").lower().split(",")]
-    if not proxy or host == "localhost" or any(_covers(e.strip(), host, port) for e in exempt):
+    if not proxy or host == "localhost":
+        return ""
+    if any(_covers(entry.strip(), host, port) for entry in exempt):
         return ""
     return proxy if "://" in proxy else f"http://{proxy}"
 

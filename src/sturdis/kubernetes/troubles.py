@@ -202,13 +202,12 @@ def latest(
     """
     uid = None if about is None else about["metadata"].get("uid")
     field_path = f"spec.containers{{{container}}}" if container else None
-    matching = [
-        event
-        for event in state.events
-        if event.get("reason") in reasons
-        and (involved := event.get("involvedObject") or {}).get("uid") == uid
-        and field_path in {None, involved.get("fieldPath")}
-    ]
+    matching = []
+    for event in state.events:
+        involved = event.get("involvedObject") or {}
+        is_about = involved.get("uid") == uid and field_path in {None, involved.get("fieldPath")}
+        if is_about and event.get("reason") in reasons:
+            matching.append(event)
     return max(matching, key=_event_time, default=None)
 
 
