@@ -81,3 +81,19 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
     version, defects = judged(release)
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
     assert ("not in the test matrix" in version.seen) == (not release.tested)
+
+
+@pytest.mark.parametrize(
+    ("fields", "guarded", "harm"),
+    [
+        ({"redis_version": "7.0.15"}, True, "lets clients run code"),
+        ({"redis_version": "7.0.15"}, False, "lets clients run code, and another can lose jobs"),
+        ({"valkey_version": "8.1.10"}, False, "can lose jobs"),
+        ({"dragonfly_version": "df-v1.30.0"}, False, "breaks QueueEvents"),
+    ],
+)
+def test_defect_headline_matches_its_evidence(fields, guarded, harm):
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    defects = finding(replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects")
+    assert defects.verdict is Verdict.WARN
+    assert defects.problem == f"a known defect of this release {harm}"

@@ -71,9 +71,9 @@ def passed(seen: str) -> Judgement:
     return Judgement(Verdict.PASS, seen)
 
 
-def warned(seen: str, do: str) -> Judgement:
+def warned(seen: str, do: str, *, problem: str = "") -> Judgement:
     """Return a warning: the requirement is met, but at risk."""
-    return Judgement(Verdict.WARN, seen, do)
+    return Judgement(Verdict.WARN, seen, do, problem)
 
 
 def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement:

@@ -105,15 +105,19 @@ def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     ]
     evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
     steps = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
+    harms = ["can lose jobs"] if harmful else []
     if vulnerabilities:
+        harms.insert(0, "lets clients run code")
         names = ", ".join(vulnerability.name for vulnerability in vulnerabilities)
-        evidence = (
-            f"clients can run code on the server's machine: {names}" + f"; {evidence}" * bool(steps)
-        )
+        runs_code = f"clients can run code on the server's machine: {names}"
+        evidence = f"{runs_code}; {evidence}" if harmful else runs_code
         upgrade = servers.upgrade_for(release)
         step = "upgrade the server" if upgrade is None else _advice_to_run(upgrade)
         steps.append(f"{step}, or a package whose changelog names these")
-    return warned(evidence, restarting(facts, "; ".join(steps))) if steps else passed(evidence)
+    if not steps:
+        return passed(evidence)
+    problem = "a known defect of this release " + ", and another ".join(harms)
+    return warned(evidence, restarting(facts, "; ".join(steps)), problem=problem)
 
 
 def _defects_of_other_product(name: str) -> Judgement:
@@ -124,6 +128,7 @@ def _defects_of_other_product(name: str) -> Judgement:
     return warned(
         "QueueEvents fail, and waitUntilFinished never ends, with ioredis 6 [dragonfly#8064]",
         may_empty("set `protocol: 2` in the connection of QueueEvents, or run a newer Dragonfly"),
+        problem="a known defect of this release breaks QueueEvents",
     )
 
 
