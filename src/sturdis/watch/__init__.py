@@ -1,1 +1,5 @@
-"""`sturdis watch`: doctor in a loop, with memory."""
+"""`sturdis watch`: runs doctor periodically, and sends a notification when something changes.
+
+One run of doctor is a round. A finding is tracked from round to round, and its start, its reminders
+and its end become notices, which are delivered as messages.
+"""

@@ -1,6 +1,6 @@
-"""What became of the jobs of a queue: in all, by job name and by scheduler.
+"""Job statistics of a queue: in total, by job name and by scheduler.
 
-Times are seconds since the epoch by the server's clock, and spans are seconds.
+Times are Unix seconds by the server's clock, and durations are seconds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -8,59 +8,59 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 UNNAMED = ""
-"""Stands for the name of a job that was gone before its name could be read."""
+"""The placeholder name of a job that was deleted before its name could be read."""
 
 
 class JobFigures(Struct, frozen=True):
-    """What became of some jobs."""
+    """Outcome counts and timings of a group of jobs."""
 
     completed: int = 0
     failed: int = 0
-    """Jobs that failed for good. An attempt that is followed by another does not count."""
+    """Jobs whose last attempt failed. A failed attempt that BullMQ retries does not count."""
     removed: int = 0
     """Jobs that a client removed before they had finished."""
     wait: float | None = None
-    """How long a job usually waits for a worker; None: none was seen to."""
+    """The average wait for a worker; None if no wait was measured."""
     duration: float | None = None
-    """How long a job usually runs; None: none was seen to."""
+    """The average run time; None if no run was measured."""
     last_completed: float | None = None
     last_failed: float | None = None
     is_failing: bool = False
-    """Whether they fail far more often than they used to."""
+    """Whether these jobs currently fail far more often than usual."""
     retried: int = 0
     """Failed jobs that were given another run. Only `QueueActivity.recent` counts them."""
 
 
 class SchedulerFigures(Struct, frozen=True):
-    """A scheduler or repeatable job, and what became of its jobs."""
+    """A job scheduler or repeatable job, with the statistics of its jobs."""
 
     title: str
     """Its id and schedule, ready to print: `digest (every 5 min)`."""
     jobs: JobFigures = JobFigures()
     last_run: float | None = None
-    """None: no run was seen."""
+    """When its last job started; None if no run was observed."""
     next_run: float | None = None
-    """None: the scheduler is gone."""
+    """When its next job is due; None if the scheduler was deleted."""
 
 
 class QueueActivity(Struct, frozen=True):
-    """The jobs of one queue, as a round leaves them."""
+    """The job statistics of one queue at the end of a round."""
 
     since: float = 0.0
     """When the counting began."""
     total: JobFigures = JobFigures()
-    """Its counts only rise, also across restarts of `watch`."""
+    """Cumulative counts. They never decrease, even across restarts of `watch`."""
     recent: JobFigures = JobFigures()
     """The counts since the round before."""
     started: int = 0
     """Jobs that workers have fetched since the round before."""
     names: Mapping[str, JobFigures] = {}
-    """By job name, the most frequent first. An id within a name is replaced by `*`."""
+    """Statistics by job name, most frequent first. An ID within a name is replaced by `*`."""
     schedulers: Sequence[SchedulerFigures] = ()
     wait: float = 0.0
-    """How long the next job has been waiting; 0: none waits."""
+    """How long the next job has been waiting; 0 if none is."""
     is_wait_normal: bool = True
     is_complete: bool = False
     """Whether every event since the round before was read; otherwise `recent` is too low."""
     settled: int = 0
-    """At most so many of the jobs that were unfinished in the round before have ended since."""
+    """An upper bound on how many of the previous round's unfinished jobs have ended since."""

@@ -1,4 +1,4 @@
-"""Counts what becomes of a queue's jobs during a problem, and says what is left at its end."""
+"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends."""
 
 import math
 from collections.abc import Collection
@@ -25,53 +25,53 @@ REMOVED = "Over, but jobs were removed"
 HOUR = 3600
 
 MAX_NAME_FILTERS = 3
-"""Job names that get a command each. Beyond that, one command is for the whole queue."""
+"""Maximum number of per-name retry commands. With more names, one covers the whole queue."""
 
 
 class Toll(Struct, frozen=True):
-    """What became of the jobs of a queue, from the first round that saw one of its problems."""
+    """The outcomes of a queue's jobs since the first round that found a problem."""
 
     kept_before: int = 0
-    """Failed jobs that the queue held before that round."""
+    """The size of the queue's `failed` set before the problem."""
     most_kept: int = 0
-    """The most failed jobs that it has held since."""
+    """The peak size of the `failed` set during the problem."""
     completed: int = 0
     failed: int = 0
     removed: int = 0
     stalled: int = 0
-    """The most active jobs without a lock, if that is the problem."""
+    """The peak number of active jobs without a lock; 0 unless the problem is `jobs.stalled`."""
     retried: int = 0
     job_names: frozenset[str] = frozenset()
-    """All that the finding has had; empty: in some round its jobs may have had any name."""
+    """The names of the affected jobs; empty if the problem was not limited to known names."""
 
 
 class Remains(NamedTuple):
-    """What a problem leaves behind."""
+    """The summary of a problem's aftermath, for the notice that it has ended."""
 
     outcome: str = ""
-    """Replaces "Resolved"; empty: nothing is left to do."""
+    """The label to show instead of "Resolved"; empty if nothing is left to do."""
     note: str = ""
     retry: str = ""
 
 
 def name_filters(job_names: Collection[str]) -> list[tuple[str, ...]]:
-    """Return the options of each command that it takes to select the jobs of these names."""
+    """Return one `--name` option per job name, or a single empty filter for none or too many."""
     if not 0 < len(job_names) <= MAX_NAME_FILTERS:
         return [()]
     return [("--name", name) for name in sorted(job_names)]
 
 
-def with_round(toll: Toll | None, finding: Diagnosis, seen: Round) -> Toll | None:
-    """Return the toll after a round; None: its queue has not been read yet, or it has none."""
-    queue = seen.queues.get(finding.place)
+def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | None:
+    """Add a round's job outcomes to a finding's toll; None until its queue has been read."""
+    queue = round_.queues.get(finding.place)
     if queue is None:
         return toll
-    recent = seen.activity.get(finding.place, QueueActivity()).recent
+    recent = round_.activity.get(finding.place, QueueActivity()).recent
     kept = queue.after.counts.get("failed", 0)
     if toll is None:
         kept_before = max(0, kept - max(0, recent.failed - recent.retried))
         toll = Toll(kept_before, job_names=frozenset(finding.job_names))
-        recent = replace(recent, completed=0)  # those cannot be the jobs that are in trouble now
+        recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
     is_named = toll.job_names and finding.job_names
     return replace(
@@ -86,18 +86,18 @@ def with_round(toll: Toll | None, finding: Diagnosis, seen: Round) -> Toll | Non
     )
 
 
-def remains(toll: Toll, finding: Diagnosis, seen: Round, commands: Commands) -> Remains:
-    """Return what is left in the queue of a problem that has ended."""
-    queue = seen.queues.get(finding.place)
+def remains(toll: Toll, finding: Diagnosis, round_: Round, commands: Commands) -> Remains:
+    """Summarise the failed, dropped and waiting jobs that an ended problem leaves behind."""
+    queue = round_.queues.get(finding.place)
     kept = queue.after.counts.get("failed", 0) if queue else 0
-    # With a limit on the failed jobs that are kept, their number does not grow.
+    # With a removeOnFail limit the `failed` set stops growing, so the events count too.
     failed = max(toll.failed, toll.most_kept - toll.kept_before)
     sentences, outcome, retry = [], "", ""
     unretried = max(failed - toll.retried, kept - toll.kept_before, 0)
     if queue and kept and (unretried or finding.id in ABOUT_FAILURES):
         meanwhile = f", and at least {unretried:,} failed meanwhile" if 0 < unretried < kept else ""
         sentences.append(f"The queue has {counted(kept, 'failed job')}{meanwhile}.")
-        hours = _hours_to_retry(toll, finding, seen)
+        hours = _hours_to_retry(toll, finding, round_)
         retry = "\n".join(
             _retry(commands, queue.queue, filters, hours)
             for filters in name_filters(toll.job_names)
@@ -123,13 +123,13 @@ def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: in
     return f"{queue_task(commands, 'retry', queue, *filters, *recent)}    runs {which} again"
 
 
-def _hours_to_retry(toll: Toll, finding: Diagnosis, seen: Round) -> int:
-    """Return how far back a retry should reach, to spare older failures; 0: to all of them."""
-    since, activity = finding.since or 0, seen.activity.get(finding.place)
+def _hours_to_retry(toll: Toll, finding: Diagnosis, round_: Round) -> int:
+    """Return the `--since` of a retry in hours, to spare older failures; 0 retries all."""
+    since, activity = finding.since or 0, round_.activity.get(finding.place)
     began_unwatched = activity is None or since <= activity.since
     if not toll.kept_before or (began_unwatched and finding.id in ABOUT_FAILURES):
         return 0
-    return math.ceil((seen.at - since) / HOUR) + 1  # the message is not read at once
+    return math.ceil((round_.at - since) / HOUR) + 1  # the message may be read an hour later
 
 
 def _dropped(toll: Toll, failed: int, kept: int) -> str:

@@ -1,4 +1,4 @@
-"""What `watch` reads of an archive besides doctor's finding: its range, and the undo of a loss."""
+"""Reads a backup for `watch`: its restorable ranges, and the commands that undo a loss."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -24,13 +24,13 @@ from sturdis.watch import events
 from sturdis.watch.events import Event
 
 SEARCH_SECONDS = 10.0
-"""Longest search for the command that deleted jobs."""
+"""Time limit of the search for the command that deleted jobs."""
 
-MOST_UNDOS = 3
-"""Deletions of one event whose commands a message has."""
+MAX_UNDO_COMMANDS = 3
+"""Maximum number of undo commands that a message lists for one event."""
 
 ACCIDENTS_SECONDS = 7 * 86_400
-"""How far back the view lists the accidents in the stream."""
+"""How far back the page lists mass deletions from the archive."""
 
 START_ARCHIVER = (
     "first start the archiver again and let it catch up: it is stopped, so the backup may lack "
@@ -39,35 +39,35 @@ START_ARCHIVER = (
 
 
 class Accident(Struct, frozen=True):
-    """Jobs that were deleted or lost, and that the archive holds."""
+    """A deletion or loss of jobs that can be restored from the archive."""
 
     at: float
     what: str
     do: str
     is_missing: bool = False
-    """Whether the archiver has found that the server lacks them."""
+    """Whether the archiver has confirmed that the jobs are missing on the server."""
 
 
 class ArchiveView(Struct, frozen=True):
-    """An archive at one moment."""
+    """A summary of an archive at one moment, for the page and the metrics."""
 
     address: str
     at: float
     chains: Sequence[ArchivedChain] = ()
     """The ranges that can be restored, oldest first. Between them are gaps."""
     exports: Sequence[int] = ()
-    """The times of its exports in ms, oldest first, if it holds those in place of chains."""
+    """The times of the exports in Unix ms, oldest first, if the backup consists of exports."""
     proof: layout.Proof | None = None
     accidents: Sequence[Accident] = ()
-    """The newest first."""
+    """Recent deletions and losses, newest first."""
     is_searched: bool = True
-    """False: the time ran out, and there may be more accidents."""
+    """False if the search timed out, so that `accidents` may be incomplete."""
     error: str = ""
-    """Why it, or a part of it, was not read."""
+    """Why the archive could not be read completely; empty if it was."""
 
 
 def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
-    """Return what an archive holds."""
+    """Summarise an archive. A failure to read it is returned in `error`, not raised."""
     archive = ArchiveView(advice.store, at)
     try:
         backup = open_backup(advice.store, key_files)
@@ -105,7 +105,7 @@ def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
 
 
 def with_undo(
-    found: Sequence[Event],
+    detected: Sequence[Event],
     advice: Advice,
     key_files: Sequence[str],
     findings: Sequence[Diagnosis] = (),
@@ -115,20 +115,22 @@ def with_undo(
     Doctor's `findings` of the same round show whether the archiver is stopped.
     """
     is_stopped = any(NO_ARCHIVER in fault.seen for fault in findings if fault.id == "archive")
-    since = min((one.finding.since or 0 for one in found if one.lost), default=None)
+    since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
     if since is None:
-        return [one.finding for one in found]
+        return [item.finding for item in detected]
     deleted = Deletions()
-    # Doctor reports an unreadable archive; the time of the last round still serves as the point.
+    # Doctor already reports an unreadable archive. The advice then restores to the time of the
+    # previous round.
     with suppress(SturdisError):
         deleted = open_backup(advice.store, key_files).deletions(int(1000 * since), SEARCH_SECONDS)
-    result, last_loss = [], [event for event in found if event.lost][-1]
-    for event in found:
+    result, last_loss = [], [event for event in detected if event.lost][-1]
+    for event in detected:
         finding = event.finding
         if event.lost:
             last_round = layout.shown_time(int(1000 * (finding.since or since)))
             undo = [*_undo_lines(event, deleted.events, advice, deleted.range_end, last_round)]
-            if is_stopped and finding.id != events.RESTARTED:  # a restart empties the backlog
+            # after a restart, the replication backlog has nothing to catch up from
+            if is_stopped and finding.id != events.RESTARTED:
                 undo.insert(0, START_ARCHIVER)
             rest = finding.do.split("\n")[1:]  # the first line is for a server without an archive
             if event is last_loss and (command := list_losses(advice)):  # once in a message
@@ -146,21 +148,27 @@ def _undo_lines(
     last_round: str,
 ) -> Iterator[str]:
     """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
-    fitting = [one for one in accidents if any(_may_hit(one, queue) for queue in event.lost)]
+    candidates = [
+        deletion for deletion in accidents if any(_may_hit(deletion, queue) for queue in event.lost)
+    ]
     whole_server = replace(advice, target=address.covering(advice.target))
     if event.finding.id == events.RESTARTED:
         yield f"restore them:\n{_restore(whole_server, (), chain_end or last_round, '--only')}"
-    elif not fitting and event.finding.queue:
+    elif not candidates and event.finding.queue:
         # Not --only: the first deletion after that time may be a routine clean.
         yield f"restore them:\n{_restore(advice, event.lost, last_round)}"
-    elif not fitting:
+    elif not candidates:
         yield f"restore them:\n{_restore(whole_server, (), last_round, '--only')}"
-    # Most cleans take finished jobs, and a FLUSHDB may be that of a cache.
-    fitting.sort(key=lambda one: (one.kind == "clean", one.kind == "flushdb", -one.jobs))
-    for one in fitting[:MOST_UNDOS]:
-        jobs = f" of {counted(one.jobs, 'job')}" if one.jobs and one.is_counted else ""
-        yield f"undo the {one.kind}{jobs}:\n{_undo(one, advice)}"
-    if more := len(fitting[MOST_UNDOS:]):
+    # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
+    candidates.sort(
+        key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
+    )
+    for deletion in candidates[:MAX_UNDO_COMMANDS]:
+        jobs = (
+            f" of {counted(deletion.jobs, 'job')}" if deletion.jobs and deletion.is_counted else ""
+        )
+        yield f"undo the {deletion.kind}{jobs}:\n{_undo(deletion, advice)}"
+    if more := len(candidates[MAX_UNDO_COMMANDS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
         yield f"list {counted(more, 'more deletion')}:\n{listing}"
 

@@ -22,14 +22,14 @@ from sturdis.watch.services import common_service
 if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
 
-SECONDS = 10.0
-"""Longest wait for each part of an answer."""
+TIMEOUT_SECONDS = 10.0
+"""The socket timeout of a webhook request."""
 
-MOST_POSTS = 4
-"""Posts for one message, at a service that limits their length."""
+MAX_POSTS = 4
+"""Maximum number of posts that a message is split into, where a service limits their length."""
 
-MARGIN = 30
-"""Characters of a post that are left for what Apprise and `inert` add."""
+RESERVED_CHARACTERS = 30
+"""Characters of each post that are reserved for Apprise's additions and for escaping."""
 
 PRIORITIES = {
     "NotifyNtfy": ("low", "default", "high", "max"),
@@ -38,26 +38,28 @@ PRIORITIES = {
 }
 """For the services that have priorities, the value of each `Priority`."""
 
-READ_MARKDOWN = frozenset(
+MARKDOWN_SERVICES = frozenset(
     {"NotifyDiscord", "NotifyGoogleChat", "NotifyMattermost", "NotifySlack", "NotifyWorkflows"}
 )
 
 IGNORED_PING = re.compile(rb"OK \([a-z ]{1,30}\)")
 """How Healthchecks answers, with status 200, a ping that it has not recorded: `OK (not found)`."""
 
-OF_APPRISE = re.compile(
+APPRISE_HOSTS = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
     r"|webhook\.office\.com|logic\.azure\.com|api\.powerplatform\.com)"
 )
-"""Hosts whose webhook URLs Apprise takes as their consoles print them. It would also claim some
-paths on any host, such as /notify/TOKEN."""
+"""Hosts whose plain https:// webhook URLs are passed to Apprise.
+
+Other hosts are not, because Apprise would claim some paths on any host, such as /notify/TOKEN.
+"""
 
 
 class Destination:
-    """A URL that takes messages.
+    """A notification target: a service that Apprise supports, or a webhook.
 
     Args:
-        url: Any that Apprise knows, or a webhook.
+        url: An Apprise URL, or the http(s) URL of a webhook.
         name: What to call it in the log.
 
     Raises:
@@ -67,24 +69,27 @@ class Destination:
     def __init__(self, url: str, name: str) -> None:
         self.name = name
         self.key = hashlib.sha256(url.encode(errors="surrogateescape")).hexdigest()[:16]
-        """Stands for it in the state."""
+        """A hash of the URL, which identifies it in the stored state without revealing it."""
         self.is_pager = url.lower().startswith("pagerduty://")
-        """Whether it keeps incidents, which are triggered and resolved by their keys."""
+        """Whether it is PagerDuty, where incidents are triggered and resolved by a key."""
         self._url = url
         self._service: Apprise | Webhook
         if url.lower().startswith(("http://", "https://")):
             self._service = Webhook(url, name)
-            if not OF_APPRISE.fullmatch(self._service.host):
+            if not APPRISE_HOSTS.fullmatch(self._service.host):
                 return
-        self._service = _of_apprise(url, name)
+        self._service = _apprise_service(url, name)
 
     def send(self, message: Message, incident: str = "") -> str:
-        """Deliver a message, at a pager under a key; return why that failed, or nothing."""
+        """Send a message. Return why that failed, or an empty string.
+
+        For a pager, `incident` is the deduplication key.
+        """
         if isinstance(self._service, Webhook):
             return self._service.post(json.dumps(message.values()).encode())
         service = self.for_incident(incident, "trigger") if incident else self._service
-        plugin: Any = service[0]  # each has attributes of its own
-        # What the URL itself asks for is left as it is.
+        plugin: Any = service[0]  # plugins differ in their attributes
+        # Options in the URL take precedence over ours.
         options = parse_qs(self._url.partition("?")[2].lower())
         kind = type(plugin).__name__
         if kind in PRIORITIES and "priority" not in options:
@@ -92,10 +97,10 @@ class Destination:
         if hasattr(plugin, "click") and "click" not in options:
             plugin.click = message.link or None
         title = inert(message.title)
-        posts = 1 if self.is_pager else MOST_POSTS
-        room = posts * (plugin.body_maxlen - len(title) - MARGIN) - len(message.link)
+        posts = 1 if self.is_pager else MAX_POSTS
+        room = posts * (plugin.body_maxlen - len(title) - RESERVED_CHARACTERS) - len(message.link)
         body, body_format = message.summary(max(1, room)), "text"
-        if options.get("format", ["markdown" if kind in READ_MARKDOWN else ""]) == ["markdown"]:
+        if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) == ["markdown"]:
             body = markdown(body)
             # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
             body_format = str(plugin.resolve_format("markdown").value)
@@ -103,16 +108,16 @@ class Destination:
         return _failure(service.notify(body, title, _level(message), body_format=body_format))
 
     def resolve(self, incident: str) -> str:
-        """Resolve the pager's incident with a key, if it is open; return as for `send`."""
+        """Resolve a pager incident by its key. Return why that failed, or an empty string."""
         return _failure(self.for_incident(incident, "resolve").notify(RESOLVED))
 
     def for_incident(self, key: str, action: str) -> "Apprise":
-        """Return the pager as it takes `trigger` or `resolve` for the incident with a key."""
+        """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
         separator = "&" if "?" in self._url else "?"
-        return _of_apprise(f"{self._url}{separator}dedup={key}&action={action}", self.name)
+        return _apprise_service(f"{self._url}{separator}dedup={key}&action={action}", self.name)
 
 
-def _of_apprise(url: str, name: str) -> "Apprise":
+def _apprise_service(url: str, name: str) -> "Apprise":
     import apprise
 
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
@@ -124,12 +129,15 @@ def _of_apprise(url: str, name: str) -> "Apprise":
 
 
 def _failure(result: "AppriseResult") -> str:
-    """Return why a delivery failed. Apprise's own words may contain a part of the URL."""
+    """Return why a delivery failed, or an empty string.
+
+    Apprise's own log is not quoted, because it may contain a part of the secret URL.
+    """
     with result:
         if result:
             return ""
         log = "\n".join(entry.message for entry in result.logs())
-    # The codes of ntfy have two more digits.
+    # ntfy appends two digits to the HTTP status.
     if status := re.search(r"\berror=([1-5]\d\d)", log):
         return f"HTTP status {status[1]}"
     if re.search("connection error", log, re.IGNORECASE):
@@ -156,8 +164,8 @@ class Webhook:
         if not (is_valid and parts.hostname and re.fullmatch(r"[!-~]+", url)):
             raise _invalid(name, "it must be http(s)://HOST[:PORT]/PATH, in ASCII without spaces")
         self.host = parts.hostname
-        login, _at, place = parts.netloc.rpartition("@")
-        self._url = parts._replace(netloc=place).geturl()
+        login, _at, host_and_port = parts.netloc.rpartition("@")
+        self._url = parts._replace(netloc=host_and_port).geturl()
         self._headers = {"User-Agent": "sturdis", "Content-Type": "application/json"}
         if login:
             self._headers["Authorization"] = (
@@ -165,11 +173,11 @@ class Webhook:
             )
 
     def post(self, body: bytes) -> str:
-        """POST a body; return why that failed, or nothing."""
+        """POST a JSON body. Return why that failed, or an empty string."""
         return self._call(body)
 
     def beat(self) -> str:
-        """GET it as a heartbeat; return why that failed or reached no check, or nothing."""
+        """GET the URL as a heartbeat. Return why it was not recorded, or an empty string."""
         return self._call(None)
 
     def _call(self, body: bytes | None) -> str:
@@ -181,7 +189,7 @@ class Webhook:
             opener.add_handler(urllib.request.HTTPSHandler(context=certificates.client_context()))
         request = urllib.request.Request(self._url, body, self._headers)  # noqa: S310  http(s)
         try:
-            with opener.open(request, timeout=SECONDS) as answer:
+            with opener.open(request, timeout=TIMEOUT_SECONDS) as answer:
                 if not 200 <= answer.status < 300:  # noqa: PLR2004
                     return f"HTTP status {answer.status}"
                 if body is None and (ignored := IGNORED_PING.match(answer.read(40))):
@@ -189,9 +197,9 @@ class Webhook:
                 return ""
         except (OSError, ValueError, http.client.HTTPException) as error:
             cause = error.reason if isinstance(error, URLError) else error
-            # The text of a TLS error may name the host, so its code stands for it.
-            known = getattr(cause, "reason", None) or getattr(cause, "strerror", None)
-            return str(known or type(cause).__name__)
+            # A TLS error's message may name the host, so only its code is returned.
+            code = getattr(cause, "reason", None) or getattr(cause, "strerror", None)
+            return str(code or type(cause).__name__)
 
 
 def _invalid(name: str, why: str) -> UsageError:

@@ -1,4 +1,4 @@
-"""Takes the notices of each round to the team: the outbox, the silence, and the heartbeat."""
+"""Delivers each round's notices through a persistent outbox, and sends the heartbeat."""
 
 import threading
 from collections.abc import Callable, Collection, Sequence
@@ -17,29 +17,29 @@ from sturdis.watch.notices import Notice
 from sturdis.watch.rounds import Round
 from sturdis.watch.state import State, StateFolder
 
-MOST_UNDELIVERED = 5_000
-"""Notices that wait for one destination, or for the end of a silence; the oldest are dropped."""
+MAX_UNDELIVERED = 5_000
+"""Maximum notices queued for one destination, or during a silence. The oldest are dropped."""
 
 SETTLING_ROUNDS = 5
-"""Rounds with all queues after which a new state is taken to know every problem."""
+"""Complete rounds after which a new watcher resolves the pager incidents it has not confirmed."""
 
-RESOLVES_A_ROUND = 60
-"""Incidents that a round resolves, to stay well within a pager's rate limit."""
+MAX_RESOLVES_PER_ROUND = 60
+"""Keeps the requests that resolve incidents well within a pager's rate limit."""
 
 HEARTBEAT = "watch.heartbeat"
 
 
 class Deployment(Struct, frozen=True):
-    """How the team knows what is watched. Each field may be empty."""
+    """The name and links that messages show for the watched server. Each may be empty."""
 
     name: str = ""
     page: str = ""
-    """The address at which it opens the page of `watch`."""
+    """The external URL of the page of `watch`."""
     board: str = ""
-    """The same for bull-board."""
+    """The URL of the team's bull-board."""
 
     def message(self, target: str, notices: Sequence[Notice]) -> Message:
-        """Return a message about it."""
+        """Return a message of these notices, with this deployment's name and link."""
         return Message(target, notices, self.name, self.page)
 
 
@@ -48,11 +48,11 @@ class Dispatcher:
 
     Args:
         destinations: Where messages go.
-        heartbeat: Is called after each round that leaves nothing undelivered.
-        deployment: For the messages.
+        heartbeat: Called after each round that leaves nothing undelivered.
+        deployment: The name and links to show in messages.
         folder: Where the state is saved.
-        state: Is changed in place.
-        warn: Is told when a delivery or the folder fails.
+        state: The watcher's state, which is changed in place.
+        warn: Called with a warning when delivering or saving fails.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Dispatcher:
         }
 
     def findings(self) -> list[Diagnosis]:
-        """Return the problem of the heartbeat, if its last call failed."""
+        """Return a finding if the last heartbeat failed."""
         if not (self._heartbeat and self._state.heartbeat_failure):
             return []
         return [
@@ -91,31 +91,34 @@ class Dispatcher:
             )
         ]
 
-    def enqueue(self, notices: Sequence[Notice], seen: Round) -> Sequence[Notice]:
-        """Store the state with the notices of a round; return those that are to be told now."""
+    def enqueue(self, notices: Sequence[Notice], round_: Round) -> Sequence[Notice]:
+        """Queue a round's notices and save the state. Return those that no silence holds back."""
         state = self._state
-        self.silenced_until = silence.requested(self._folder.path, seen.at)
+        self.silenced_until = silence.requested(self._folder.path, round_.at)
         if self.silenced_until:
-            state.withheld = [*(state.withheld or ()), *notices][-MOST_UNDELIVERED:]
+            state.withheld = [*(state.withheld or ()), *notices][-MAX_UNDELIVERED:]
             notices = ()
         elif state.withheld is not None:
             events = [notice for notice in notices if notice.kind == "event"]
             others = [notice for notice in notices if notice.kind != "event"]
-            notices = events + silence.catch_up(state.withheld + others, state.findings, seen.at)
+            notices = events + silence.catch_up(state.withheld + others, state.findings, round_.at)
             state.withheld = None
         keys = (destination.key for destination in self._destinations)
         state.outbox = {
-            key: [*state.outbox.get(key, ()), *notices][-MOST_UNDELIVERED:] for key in keys
+            key: [*state.outbox.get(key, ()), *notices][-MAX_UNDELIVERED:] for key in keys
         }
-        if seen.has_all_queues and state.settled_rounds < SETTLING_ROUNDS:
+        if round_.has_all_queues and state.settled_rounds < SETTLING_ROUNDS:
             state.settled_rounds += 1
             if state.settled_rounds == SETTLING_ROUNDS:
-                self._adopt_incidents(seen.queues)
+                self._adopt_incidents(round_.queues)
         self._save()
         return notices
 
     def _adopt_incidents(self, queues: Collection[str]) -> None:
-        """Take over whatever a watcher whose state was lost may have opened."""
+        """Assume that every possible incident is open, so that stale ones get resolved.
+
+        An earlier watcher may have opened them and then lost its state.
+        """
         for opened in self._state.incidents.values():
             for incident in incidents.possible(queues):
                 opened.setdefault(incident, self._key(incident))
@@ -124,7 +127,7 @@ class Dispatcher:
         return incidents.key(self._state.target, self._deployment.name, incident)
 
     def deliver(self) -> bool:
-        """Send each destination what it lacks; return whether all took it."""
+        """Send each destination its queued notices, and return whether all succeeded."""
         due = () if self.silenced_until else self._destinations
         # Ctrl-C waits for the threads, so that a message that was sent is recorded as sent.
         with ThreadPoolExecutor(len(due) or 1) as pool:
@@ -157,27 +160,27 @@ class Dispatcher:
         return failure
 
     def _page(self, pager: Destination) -> str:
-        """Trigger an incident for each piece of news, and resolve those that no longer hold."""
+        """Trigger pager incidents for queued notices, and resolve those that have ended."""
         state = self._state
         opened, failure = dict(state.incidents[pager.key]), ""
-        news: dict[str, list[Notice]] = {}
+        by_incident: dict[str, list[Notice]] = {}
         for notice in state.outbox[pager.key]:
-            news.setdefault(incidents.of_notice(notice), []).append(notice)
-        news.pop("", None)
-        for incident, notices in list(news.items()):
+            by_incident.setdefault(incidents.of_notice(notice), []).append(notice)
+        by_incident.pop("", None)
+        for incident, notices in list(by_incident.items()):
             key = opened.get(incident) or self._key(incident)
             if failure := pager.send(self._deployment.message(state.target, notices), key):
                 break
-            del news[incident]
+            del by_incident[incident]
             if notices[0].kind != "event":
                 opened[incident] = key
-        holding = incidents.holding(state.findings.values())
-        over = [] if failure else [incident for incident in opened if incident not in holding]
-        for incident in over[:RESOLVES_A_ROUND]:
+        still_open = incidents.holding(state.findings.values())
+        ended = [] if failure else [incident for incident in opened if incident not in still_open]
+        for incident in ended[:MAX_RESOLVES_PER_ROUND]:
             if failure := pager.resolve(opened[incident]):
                 break
             del opened[incident]
-        unsent = [notice for notices in news.values() for notice in notices]
+        unsent = [notice for notices in by_incident.values() for notice in notices]
         if (unsent, opened) != (state.outbox[pager.key], state.incidents[pager.key]):
             state.outbox[pager.key], state.incidents[pager.key] = unsent, opened
             self._save()
@@ -187,5 +190,5 @@ class Dispatcher:
         with self._saving:
             try:
                 self._folder.save(self._state)
-            except OutputError as error:  # a full disk is no reason to stop telling
+            except OutputError as error:  # keep notifying even if the disk is full
                 self._warn(f"{error.what}: {error.why}")

@@ -20,22 +20,25 @@ from sturdis.watch.rounds import Round
 RESTARTED, FAILED_OVER = "server.restarted", "server.failover"
 FLUSHED, LOST = "server.flushed", "jobs.lost"
 
-FEWEST_LOST, LOST_PERCENT = 10, 25
-"""Unfinished jobs of a queue that must vanish to be an event, if the server itself had none."""
+MIN_LOST_JOBS, MIN_LOST_PERCENT = 10, 25
+"""How many of a queue's unfinished jobs must vanish before a loss is reported.
 
-ENDS = ("completed", "failed", "removed")
-"""Events of BullMQ that account for a job."""
+Both must be reached. After a restart, failover or flush, any loss is reported.
+"""
+
+FINAL_EVENTS = ("completed", "failed", "removed")
+"""The BullMQ events that explain why a job is no longer unfinished."""
 
 HOUR = 3600
 
-TOLD_AN_HOUR = 3
-"""Events of one kind that are told within an hour, as of a server that crashes in a loop."""
+MAX_SIMILAR_EVENTS_PER_HOUR = 3
+"""Limits repeated notifications, such as for a server that crashes in a loop."""
 
 REPEATS = "This keeps happening; only three such events are told an hour, or a far larger loss."
 
 
 class NodeMark(Struct, frozen=True):
-    """A master as a round saw it."""
+    """A master's counters in one round, kept for comparison with the next."""
 
     at: float
     uptime: int
@@ -43,27 +46,31 @@ class NodeMark(Struct, frozen=True):
     role: str
     flushes: int
     syncs: int | None = 0
-    """Dragonfly counts a full sync as a FLUSHALL: its calls of REPLICAOF; None: it replicates."""
+    """Dragonfly's REPLICAOF calls; None while it is a replica, and 0 on other servers.
+
+    Dragonfly counts a full sync as a FLUSHALL, which must not be reported as a flush.
+    """
 
 
 class QueueMark(Struct, frozen=True, array_like=True):
-    """A queue as a round saw it."""
+    """A queue's counters in one round, kept for comparison with the next."""
 
     queue: Queue
     at: float
+    """When the round began."""
     ended: float
-    """When that round began and ended."""
+    """When the round ended."""
     unfinished: int
     failed: int
     counter: int
     events: int
     events_added: int | None = None
     last_event_ms: int | None = None
-    """The time of the newest event, which was read after the jobs were counted; None: not read."""
+    """The time of the newest event, read after the jobs were counted; None if not read."""
 
 
 class Baseline(Struct, frozen=True):
-    """The last sight of each master by its run id, and of each queue by its name."""
+    """The last known counters of each master by its run_id, and of each queue by its name."""
 
     nodes: dict[str, NodeMark] = {}
     queues: dict[str, QueueMark] = {}
@@ -74,59 +81,62 @@ class Event(Struct, frozen=True):
 
     finding: Diagnosis
     lost: Sequence[Queue] = ()
-    """The queues that lack jobs since."""
+    """The queues that lost jobs."""
     jobs: int = 0
+    """The number of lost jobs."""
 
 
-def compare(before: Baseline, seen: Round, commands: Commands) -> tuple[Baseline, list[Event]]:
+def compare(before: Baseline, round_: Round, commands: Commands) -> tuple[Baseline, list[Event]]:
     """Return the next baseline, and what has happened since the last one."""
-    nodes, causes = _compare_nodes(before.nodes, seen, commands)
-    queues = {} if seen.has_all_queues else dict(before.queues)
-    queues |= {name: _mark(one, seen) for name, one in seen.queues.items()}
-    losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, seen))}
+    nodes, causes = _compare_nodes(before.nodes, round_, commands)
+    queues = {} if round_.has_all_queues else dict(before.queues)
+    queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
+    losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
     events = [Event(cause) for cause in causes]
     if causes and losses:
-        hit = [before.queues[name].queue for name in losses]
-        events[0] = Event(_with_losses(causes[0], losses, commands), hit, sum(losses.values()))
+        affected = [before.queues[name].queue for name in losses]
+        events[0] = Event(_with_losses(causes[0], losses, commands), affected, sum(losses.values()))
     else:
         for name, jobs in losses.items():
             mark = before.queues[name]
-            if jobs >= FEWEST_LOST and 100 * jobs >= LOST_PERCENT * mark.unfinished:
-                events.append(Event(_loss(mark, jobs, seen, commands), [mark.queue], jobs))
-    return Baseline(nodes, queues), [*events, *map(Event, seen.missed_failures)]
+            if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
+                events.append(Event(_loss(mark, jobs, round_, commands), [mark.queue], jobs))
+    return Baseline(nodes, queues), [*events, *map(Event, round_.missed_failures)]
 
 
-def emptied(before: Baseline, seen: Round) -> set[str]:
+def emptied(before: Baseline, round_: Round) -> set[str]:
     """Return the queues that have lost all their unfinished jobs, however few."""
     marks = before.queues.items()
-    return {name for name, mark in marks if 0 < mark.unfinished == _lost(mark, seen)}
+    return {name for name, mark in marks if 0 < mark.unfinished == _lost(mark, round_)}
 
 
-def _mark(queue: QueueSamples, seen: Round) -> QueueMark:
-    now = queue.after
-    failed = now.counts.get("failed", 0)
+def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
+    snapshot = queue.after
+    failed = snapshot.counts.get("failed", 0)
     history = queue.history or History()
     last_ms = history.time_ms(history.events[-1]) if history.events else None
-    jobs = unfinished(now.counts), failed, now.counter
-    events = now.events, history.events_added, last_ms
-    return QueueMark(queue.queue, seen.began, seen.at, *jobs, *events)
+    jobs = unfinished(snapshot.counts), failed, snapshot.counter
+    events = snapshot.events, history.events_added, last_ms
+    return QueueMark(queue.queue, round_.began, round_.at, *jobs, *events)
 
 
 def _compare_nodes(
-    before: Mapping[str, NodeMark], seen: Round, commands: Commands
+    before: Mapping[str, NodeMark], round_: Round, commands: Commands
 ) -> tuple[dict[str, NodeMark], list[Diagnosis]]:
-    now = {one.after.get("run_id", ""): _node_mark(one, seen.began) for one in seen.masters}
-    missing = {run: mark for run, mark in before.items() if run not in now}
-    found: list[Diagnosis] = []
-    for run, mark in now.items():
-        if run in before:
-            found += _of_same_run(run, before[run], mark, commands)
+    current = {
+        node.after.get("run_id", ""): _node_mark(node, round_.began) for node in round_.masters
+    }
+    missing = {run_id: mark for run_id, mark in before.items() if run_id not in current}
+    findings: list[Diagnosis] = []
+    for run_id, mark in current.items():
+        if run_id in before:
+            findings += _compare_same_process(run_id, before[run_id], mark, commands)
         elif missing:  # otherwise it is a master that was not reached before
-            same_port = (run for run, one in missing.items() if one.port == mark.port)
+            same_port = (run_id for run_id, node in missing.items() if node.port == mark.port)
             old = missing.pop(next(same_port, next(iter(missing))))
-            is_restart = old.port == mark.port and mark.uptime <= seen.at - old.at + 1
-            found.append((_restart if is_restart else _failover)(old, mark, commands))
-    return missing | now, found
+            is_restart = old.port == mark.port and mark.uptime <= round_.at - old.at + 1
+            findings.append((_restart if is_restart else _failover)(old, mark, commands))
+    return missing | current, findings
 
 
 def _node_mark(master: ServerActivity, at: float) -> NodeMark:
@@ -138,7 +148,9 @@ def _node_mark(master: ServerActivity, at: float) -> NodeMark:
     return NodeMark(at, uptime, info.get("tcp_port", ""), role, flushes, syncs)
 
 
-def _of_same_run(run: str, old: NodeMark, new: NodeMark, commands: Commands) -> Iterator[Diagnosis]:
+def _compare_same_process(
+    run: str, old: NodeMark, new: NodeMark, commands: Commands
+) -> Iterator[Diagnosis]:
     if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
         yield Diagnosis(
             FLUSHED,
@@ -182,42 +194,46 @@ def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     )
 
 
-def _lost(mark: QueueMark, seen: Round) -> int:
-    """Return how many unfinished jobs are gone without a trace; 0 if that cannot be told."""
-    queue = seen.queues.get(str(mark.queue))
+def _lost(mark: QueueMark, round_: Round) -> int:
+    """Return how many unfinished jobs vanished without an event; 0 if that is unknown."""
+    queue = round_.queues.get(str(mark.queue))
     if queue is None:
-        # Under a prefix of its own, a queue of Bull is no longer recognised once it is empty.
+        # An empty Bull queue with a custom prefix is not discovered, so its absence proves nothing.
         is_known_when_empty = mark.events or mark.queue.prefix == "bull"
-        return mark.unfinished if seen.has_all_queues and is_known_when_empty else 0
-    now = queue.after
-    fewer = mark.unfinished - unfinished(now.counts)
-    if fewer <= 0:
+        return mark.unfinished if round_.has_all_queues and is_known_when_empty else 0
+    snapshot = queue.after
+    decrease = mark.unfinished - unfinished(snapshot.counts)
+    if decrease <= 0:
         return 0
-    activity = seen.activity.get(queue.name)
+    activity = round_.activity.get(queue.name)
     if mark.events and activity and activity.is_complete:
-        return max(0, fewer - activity.settled)
-    # Bull publishes no removal, and events may have been missed: judge by the sampled ones.
-    window = seen.at - mark.at
+        return max(0, decrease - activity.settled)
+    # Bull has no removal event, and events may have been missed, so use the sampled events.
+    window = round_.at - mark.at
     history = queue.history or History()
     events = history.events
-    is_whole_stream = 0 < mark.events <= now.events <= len(events) and now.events < now.events_limit
-    if now.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
-        return max(0, fewer - _ended(mark, history, window))
-    # The events that were read do not reach back to the last round, but each end has written one.
+    is_whole_stream = (
+        0 < mark.events <= snapshot.events <= len(events)
+        and snapshot.events < snapshot.events_limit
+    )
+    if snapshot.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
+        return max(0, decrease - _ended(mark, history, window))
+    # The sample does not reach back to the last round. But every ended job writes an event, so the
+    # stream's growth is an upper bound on them.
     added = history.events_added
     if added is None or mark.events_added is None or added < mark.events_added:
         return 0
-    return max(0, fewer - (added - mark.events_added))
+    return max(0, decrease - (added - mark.events_added))
 
 
 def _ended(mark: QueueMark, history: History, seconds: float) -> int:
-    """Return how many of the jobs that a mark counts may have ended within the last seconds."""
+    """Return how many of the jobs counted in `mark` may have ended in the last `seconds`."""
     ended, newer = 0, set[str]()
     for event in history.events:
         if event.kind == "added":
             if mark.last_event_ms and history.time_ms(event) > mark.last_event_ms:
                 newer.add(event.job)
-        elif event.kind in ENDS and event.age <= seconds and event.job not in newer:
+        elif event.kind in FINAL_EVENTS and event.age <= seconds and event.job not in newer:
             ended += 1
     return ended
 
@@ -234,10 +250,12 @@ def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands
     )
 
 
-def _loss(mark: QueueMark, jobs: int, seen: Round, commands: Commands) -> Diagnosis:
+def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
     name = str(mark.queue)
-    how = "no event says that they ended" if name in seen.queues else "so is the queue"
-    counts_calls = any(field.startswith("cmdstat_") for one in seen.masters for field in one.after)
+    how = "no event says that they ended" if name in round_.queues else "so is the queue"
+    counts_calls = any(
+        field.startswith("cmdstat_") for master in round_.masters for field in master.after
+    )
     flush = "" if counts_calls else "FLUSHALL, "
     return Diagnosis(
         LOST,
@@ -259,27 +277,37 @@ def _without_archive(commands: Commands) -> str:
     )
 
 
-def is_known(notice: Notice, told: Sequence[Notice], seconds: float) -> bool:
-    """Return whether a notice is doctor's view of a loss that was just `told` as an event."""
-    found = notice.finding
-    if notice.kind != "problem" or found.id != "archive" or not found.now:
+def is_known(notice: Notice, sent: Sequence[Notice], seconds: float) -> bool:
+    """Return whether a backup finding repeats a loss that was sent in the last `seconds`."""
+    finding = notice.finding
+    if notice.kind != "problem" or finding.id != "archive" or not finding.now:
         return False
     return any(
-        one.finding.severity is Severity.CRITICAL and one.finding.place in found.seen
-        for one in told
-        if notice.at - one.at <= seconds
+        earlier.finding.severity is Severity.CRITICAL and earlier.finding.place in finding.seen
+        for earlier in sent
+        if notice.at - earlier.at <= seconds
     )
 
 
 def worth_telling(
-    event: Diagnosis, at: float, told: Sequence[Notice], lost_jobs: int = 0
+    event: Diagnosis, at: float, sent: Sequence[Notice], lost_jobs: int = 0
 ) -> Notice | None:
-    """Return the notice of an event; None: too many like it are among those that were `told`."""
-    same = [
-        one.lost_jobs
-        for one in told
-        if at - one.at < HOUR and (one.finding.what, one.finding.place) == (event.what, event.place)
+    """Return the notice of an event; None if too many like it were sent in the last hour.
+
+    A loss that is more than twice as large as the earlier ones is always reported.
+    """
+    earlier_losses = [
+        earlier.lost_jobs
+        for earlier in sent
+        if at - earlier.at < HOUR
+        and (earlier.finding.what, earlier.finding.place) == (event.what, event.place)
     ]
-    if len(same) >= TOLD_AN_HOUR and lost_jobs <= 2 * max(same):
+    if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
         return None
-    return Notice("event", at, event, REPEATS if len(same) == TOLD_AN_HOUR - 1 else "", lost_jobs)
+    return Notice(
+        "event",
+        at,
+        event,
+        REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else "",
+        lost_jobs,
+    )

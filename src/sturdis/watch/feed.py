@@ -1,4 +1,4 @@
-"""Reads the events and schedulers of the queues of one master, and passes them to their tallies."""
+"""Reads the events and schedulers of one master's queues into each queue's counters."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from sturdis.address import Address
 
 MAX_READS = 50
-"""Reads in a row, after which the rest waits for the next time."""
+"""Maximum number of consecutive event reads. The rest waits for the next poll."""
 
 MAX_NAMES_READ = 100
-"""Jobs of one read whose names are asked for, if no event had them."""
+"""Maximum number of job names fetched with HGET per batch, where no event has the name."""
 
 MAX_SCHEDULERS = 100
-"""Schedulers of a queue that are followed: those that are due first."""
+"""Maximum number of schedulers tracked per queue. Those due first are chosen."""
 
 MAX_JOBS = 10_000
-"""Unfinished jobs of a master whose names and times stay in memory: about 2 MB."""
+"""Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
 
 PAST_EVENTS, MIN_PAST_EVENTS, ALL_PAST_EVENTS = 1_000, 10, 10_000
-"""Earlier events that are counted of a queue that is first seen, and of all such queues."""
+"""Past events to read for newly discovered queues: most and least per queue, and in total."""
 
 
 class Feed:
@@ -50,11 +50,11 @@ class Feed:
         self.clock_offset = 0.0
         """Seconds that the server's clock is ahead of ours."""
         self.address: Address | None = None
-        """Where it reads between rounds; None: it does not."""
+        """The address to poll between rounds; None disables polling."""
         self.refusal = ""
-        """Why the last read could not see some events."""
+        """The server's error if it refused the last read; otherwise empty."""
         self.seconds_to_overflow = float("inf")
-        """The time in which the busiest stream replaces all its events, at its latest rate."""
+        """Seconds until the busiest stream trims away unread events, at its latest rate."""
         self._limits: dict[Queue, int] = {}
         self._streams, self._channels = Follower(by_slot=is_node), Follower()
         self._link: Link | None = None
@@ -67,7 +67,7 @@ class Feed:
 
     @property
     def has_channels(self) -> bool:
-        """Whether it follows a queue of Bull."""
+        """Whether any queue is a Bull queue, whose events come over Pub/Sub."""
         return bool(self._channels.queues)
 
     def close(self) -> None:
@@ -109,7 +109,7 @@ class Feed:
                     past = bullmq_events.parse(reply)[::-1]
                 tally = tally_of(queue, past[0].time_ms / 1000 if past else None)
                 self.tallies[queue] = tally
-                # A scheduler that works has a job for its next run.
+                # A working scheduler always has a pending job, so an empty queue needs no read.
                 if is_new or tally.record.schedules or unfinished(snapshot.counts):
                     self._read_schedulers(link, snapshot, tally)
                 if past:
@@ -134,11 +134,14 @@ class Feed:
         }
         new = [member for member in due_ms if to_text(member) not in tally.record.schedules]
         hashes = ask(
-            link, [("HMGET", queue.key(layout.SCHEDULED + member), *_FIELDS) for member in new]
+            link,
+            [("HMGET", queue.key(layout.SCHEDULED + member), *_SCHEDULER_FIELDS) for member in new],
         )
         schedulers = []
         for member, values in zip(new, hashes, strict=True):
-            pairs = zip(_FIELDS, values if isinstance(values, tuple) else (), strict=False)
+            pairs = zip(
+                _SCHEDULER_FIELDS, values if isinstance(values, tuple) else (), strict=False
+            )
             stored = {name: value for name, value in pairs if isinstance(value, bytes)}
             schedulers.append(Scheduler.of(member, due_ms[member], stored, snapshot.release))
         tally.see_schedulers(self.now, due_ms, schedulers, is_all=len(words) < 2 * MAX_SCHEDULERS)
@@ -157,7 +160,7 @@ class Feed:
         self.seconds_to_overflow = min(times, default=float("inf"))
 
     def read_between_rounds(self, *, only_channels: bool) -> None:
-        """Read on a connection of its own. If that fails, it is not tried before the next round."""
+        """Poll on a separate connection. After a failure, polling stops until the next round."""
         if self.address is None:
             return
         try:
@@ -218,5 +221,5 @@ class Feed:
         tally.count(batch, names, room=room, clock_offset=clock_offset)
 
 
-_FIELDS = (b"name", b"pattern", b"every", b"tz", b"endDate", b"limit", b"ic")
-"""Of a scheduler's hash, without the data of its jobs."""
+_SCHEDULER_FIELDS = (b"name", b"pattern", b"every", b"tz", b"endDate", b"limit", b"ic")
+"""The fields to read from a scheduler's hash. Job data is left out."""

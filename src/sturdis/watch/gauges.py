@@ -1,4 +1,4 @@
-"""What only the metrics need of a round, whose samples are too large to keep."""
+"""Extracts the values for metrics from a round, whose full samples are too large to keep."""
 
 from collections.abc import Mapping, Sequence
 
@@ -12,7 +12,7 @@ from sturdis.watch.rounds import UNREACHABLE, Round
 
 
 class Gauges(Struct, frozen=True):
-    """Whatever the round has not seen is None or absent."""
+    """The metric values of one round. A value that was not observed is None or absent."""
 
     is_up: bool | None = None
     info: Mapping[str, str] | None = None
@@ -20,55 +20,63 @@ class Gauges(Struct, frozen=True):
     stuck_parents: Mapping[Queue, int] = {}
     dead_schedulers: Mapping[Queue, int] = {}
     has_archive_problem: bool | None = None
-    """Whether doctor found one; this means nothing if it was given no archive."""
+    """Whether doctor found a problem with the archive. It is meaningless without an archive."""
 
 
-def gauges_of(seen: Round) -> Gauges:
-    """Return the gauges of a round. Accepting a finding does not change them."""
-    found = seen.diagnoses
-    ids = {one.id for one in (*found.found, *found.accepted)}
-    if not seen.masters:
+def gauges_of(round_: Round) -> Gauges:
+    """Return the gauges of a round. Ignored findings still count."""
+    diagnoses = round_.diagnoses
+    ids = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
+    if not round_.masters:
         return Gauges(is_up=False if UNREACHABLE in ids else None)
     parents: dict[Queue, int] = {}
     schedulers: dict[Queue, int] = {}
-    for master in seen.masters:
+    for master in round_.masters:
         if isinstance(master.queues, Unseen):
             continue
-        childless = (one for one in master.queues if one.after.counts.get("waiting-children") == 0)
-        parents |= {one.queue: 0 for one in childless}
-        schedulers |= {one.queue: 0 for one in master.queues if _is_on_time(seen, one)}
+        childless = (
+            samples
+            for samples in master.queues
+            if samples.after.counts.get("waiting-children") == 0
+        )
+        parents |= {samples.queue: 0 for samples in childless}
+        schedulers |= {
+            samples.queue: 0 for samples in master.queues if _is_on_time(round_, samples)
+        }
         if isinstance(check := master.check, KeyCheck):
             parents |= _cases(check, "flows.stuck")
             schedulers |= _cases(check, "schedulers.dead")
-    is_unseen = any("archive" in one.ids for one in (*found.unseen, *found.accepted_unseen))
-    info = seen.masters[0].after
+    is_unseen = any(
+        "archive" in unseen.ids for unseen in (*diagnoses.unseen, *diagnoses.accepted_unseen)
+    )
+    info = round_.masters[0].after
     return Gauges(
         is_up=True,
-        info=None if seen.masters[1:] or info.get("cluster_enabled") == "1" else info,
+        info=None if round_.masters[1:] or info.get("cluster_enabled") == "1" else info,
         stuck_parents=parents,
         dead_schedulers=schedulers,
         has_archive_problem=True if "archive" in ids else None if is_unseen else False,
     )
 
 
-def _is_on_time(seen: Round, queue: QueueSamples) -> bool:
-    activity = seen.activity.get(queue.name)
+def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
+    activity = round_.activity.get(queue.name)
     return activity is not None and all(
-        scheduler.next_run is None or scheduler.next_run > seen.began
+        scheduler.next_run is None or scheduler.next_run > round_.began
         for scheduler in activity.schedulers
     )
 
 
 def _cases(check: KeyCheck, finding: str) -> dict[Queue, int]:
-    """Return the cases of a finding in each queue that has some, or was examined for them."""
+    """Count a finding's occurrences in each queue that has some, or was examined for them."""
     problems: dict[Queue, list[Problem]] = {queue: [] for queue in check.examined}
-    for one in check.problems:
-        if FINDING_IDS.get(one.kind) == finding:
-            problems.setdefault(one.queue, []).append(one)
-    return {queue: _at_least(some) for queue, some in problems.items()}
+    for problem in check.problems:
+        if FINDING_IDS.get(problem.kind) == finding:
+            problems.setdefault(problem.queue, []).append(problem)
+    return {queue: _distinct_count(of_queue) for queue, of_queue in problems.items()}
 
 
-def _at_least(problems: Sequence[Problem]) -> int:
-    """Return how many cases surely differ: a parent can be stuck in several ways."""
-    named = {name for one in problems for name in one.examples}
-    return max((len(named), *(one.count for one in problems)))
+def _distinct_count(problems: Sequence[Problem]) -> int:
+    """Return a lower bound on the distinct cases: one parent may be stuck in several ways."""
+    named = {name for problem in problems for name in problem.examples}
+    return max((len(named), *(problem.count for problem in problems)))

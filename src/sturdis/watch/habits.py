@@ -1,7 +1,7 @@
-"""What is usual for jobs, producers and workers, and when they depart from it.
+"""Learns the normal behaviour of jobs, producers and workers, and detects departures from it.
 
-Each class learns from what it is shown, keeps a fixed amount, and is stored as it is. Times are
-seconds since the epoch by the server's clock. `every` is the time between two rounds.
+Each class is updated incrementally, has a bounded size, and is stored as JSON. Times are Unix
+seconds by the server's clock. `every` is the interval between rounds, in seconds.
 """
 
 from collections.abc import Mapping
@@ -13,33 +13,33 @@ from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR
 from sturdis.watch.activity import JobFigures
 
 FALSE_ALARM_SECONDS = 90 * DAY
-"""Failures in a row are news if chance would bring so many less than once in this time."""
+"""A failure streak is reported if it would occur by chance less than once in this time."""
 
 RARE_SECONDS = 600
-"""Time between two runs from which one success ends a series of failures."""
+"""For jobs that run at least this far apart, a single success ends a failure streak."""
 
 REMEMBERED_RUNS = 1_000
-"""About how many runs make up what is usual."""
+"""The approximate window of the moving averages, in job runs."""
 
-LATEST_DURATIONS, FEWEST_DURATIONS, SLOW_FACTOR = 5, 20, 2
-"""Jobs are slow if the median of the latest is this many times what at least so many took."""
+LATEST_DURATIONS, MIN_DURATIONS, SLOW_FACTOR = 5, 20, 2
+"""Jobs are slow if the median of the last 5 runs is twice the average of at least 20."""
 
 
 class Failing(Struct):
-    """A time in which jobs fail far more often than usual."""
+    """A period in which jobs fail far more often than usual."""
 
     since: float
     failed: int
     completed: int = 0
     completed_in_a_row: int = 0
     retried: int = 0
-    """Those of `failed` that were given another run."""
+    """How many of the failed jobs were retried."""
     is_unwatched: bool = False
-    """Whether some failed while `watch` was away."""
+    """Whether some jobs failed while `watch` was not running."""
 
 
 class Runs(Struct, omit_defaults=True):
-    """The runs of a queue, a job name or a scheduler."""
+    """Outcome and timing statistics of a queue, a job name or a scheduler."""
 
     completed: int = 0
     failed: int = 0
@@ -52,7 +52,7 @@ class Runs(Struct, omit_defaults=True):
     first_in_row: float = 0
     failing: Failing | None = None
     failing_since: float | None = None
-    """When the latest `failing` began, also after its end."""
+    """When the latest failure period began. It stays set after that period ends."""
     waits: int = 0
     wait: float = 0
     durations: int = 0
@@ -61,7 +61,7 @@ class Runs(Struct, omit_defaults=True):
 
     @property
     def last_run(self) -> float:
-        """When a job last finished; 0: none has."""
+        """When a job last finished; 0 if none has."""
         return max(self.last_completed or 0, self.last_failed or 0)
 
     @property
@@ -71,21 +71,21 @@ class Runs(Struct, omit_defaults=True):
 
     @property
     def failure_interval(self) -> float:
-        """The mean time between the failures of `failing`."""
+        """The mean time between failures in the current failure period; 0 outside one."""
         if self.failing is None:
             return 0.0
         return ((self.last_failed or 0) - self.failing.since) / (self.failing.failed - 1)
 
     @property
     def slow_duration(self) -> float | None:
-        """How long jobs take now, if that is far longer than usual."""
-        if self.durations < FEWEST_DURATIONS:
+        """The median of recent run times if it is far above the average; otherwise None."""
+        if self.durations < MIN_DURATIONS:
             return None
         latest = median(self.latest_durations)
         return latest if latest >= SLOW_FACTOR * self.duration else None
 
     def fail(self, at: float) -> None:
-        """Count a job that failed for good."""
+        """Count a job's final failure, and start a failure period if the streak is unlikely."""
         self.failed += 1
         self.last_failed = at
         if not self.failed_in_a_row:
@@ -101,18 +101,18 @@ class Runs(Struct, omit_defaults=True):
                 self.failing_since = self.first_in_row
 
     def complete(self, at: float) -> None:
-        """Count a job that completed."""
+        """Count a completed job, and end the failure period after enough successes."""
         self.completed += 1
         self.last_completed = at
         if failing := self.failing:
             failing.completed += 1
             failing.completed_in_a_row += 1
-            between = failing.completed - failing.completed_in_a_row
-            is_rare = not between and self.failure_interval >= RARE_SECONDS
-            # If every other job fails, a few successes in a row are no cure.
-            needed = 1 if is_rare else FEW * (1 + FEW * between // failing.failed)
+            interleaved = failing.completed - failing.completed_in_a_row
+            is_rare = not interleaved and self.failure_interval >= RARE_SECONDS
+            # With intermittent failures, it takes a longer run of successes to show recovery.
+            needed = 1 if is_rare else FEW * (1 + FEW * interleaved // failing.failed)
             if failing.completed_in_a_row >= needed or failing.retried >= failing.failed:
-                if between:  # an outage says nothing of what is usual
+                if interleaved:  # a total outage must not raise the usual failure rate
                     self._learn(failing.completed + failing.failed, failing.failed)
                 self.failing = None
         else:
@@ -120,7 +120,7 @@ class Runs(Struct, omit_defaults=True):
         self.failed_in_a_row = 0
 
     def retry(self, failed_at: float) -> None:
-        """Count that a job which failed at some time was given another run."""
+        """Count the retry of a job that failed at `failed_at`."""
         if self.failing and failed_at >= self.failing.since:
             self.failing.retried += 1
 
@@ -134,15 +134,15 @@ class Runs(Struct, omit_defaults=True):
         self.wait += (seconds - self.wait) / min(self.waits, REMEMBERED_RUNS)
 
     def ran(self, seconds: float) -> None:
-        """Count the duration of a job. While jobs are slow, it takes far more to become usual."""
+        """Count a job's run time. A slow run gets little weight, so the average stays normal."""
         self.latest_durations = [*self.latest_durations, seconds][-LATEST_DURATIONS:]
-        is_unusual = self.durations >= FEWEST_DURATIONS and seconds >= SLOW_FACTOR * self.duration
+        is_unusual = self.durations >= MIN_DURATIONS and seconds >= SLOW_FACTOR * self.duration
         self.durations += 1
         weight = REMEMBERED_RUNS if is_unusual else min(self.durations, REMEMBERED_RUNS)
         self.duration += (seconds - self.duration) / weight
 
     def figures(self) -> JobFigures:
-        """Return its figures, which no longer change."""
+        """Return an immutable copy of the statistics."""
         return JobFigures(
             self.completed,
             self.failed,
@@ -161,26 +161,29 @@ class Runs(Struct, omit_defaults=True):
 
 
 STEADY_JOBS, STEADY_ROUNDS = 30, 10
-"""The fewest jobs and rounds of a steady producer."""
+"""A producer is steady once it has added this many jobs, over this many rounds."""
 
 SILENT_ROUNDS, SILENT_FACTOR = 5, 10
-"""A silence is a pause after so many rounds, and this many times the longest gap between jobs."""
+"""A producer has paused after 5 rounds without a job, and 10 times its longest usual gap."""
 
 PAUSE_FACTOR = 4
-"""How many times as long as its longest pause a producer must have run: a week is no 4 weekends."""
+"""A steady producer has been active for this many times its longest known pause.
+
+So one that rests on weekends is not reported, since a week is shorter than four weekends.
+"""
 
 REMEMBERED_DAYS = 15
 
 
 class Arrivals(Struct, omit_defaults=True):
-    """The jobs that producers add to a queue, without those of schedulers."""
+    """When producers add jobs to a queue. Jobs from schedulers do not count."""
 
     last: float = 0
-    """When the last one was added, or else when the counting began."""
+    """When the last job was added; initially, when counting began."""
     first: float = 0
-    """When the first one since the last pause was added."""
+    """When the first job after the last pause was added."""
     jobs: int = 0
-    """Since then."""
+    """The number of jobs since the last pause."""
     gaps: dict[int, float] = {}
     """The longest time between two jobs, by day."""
     pauses: dict[int, float] = {}
@@ -189,7 +192,7 @@ class Arrivals(Struct, omit_defaults=True):
     def add(self, at: float, every: float) -> None:
         """Count a job."""
         gap = at - self.last
-        if not self.jobs or (self.jobs >= STEADY_JOBS and gap >= self._pause_from(every)):
+        if not self.jobs or (self.jobs >= STEADY_JOBS and gap >= self._pause_threshold(every)):
             _keep_longest(self.pauses, at, gap)
             self.first, self.jobs = at, 0
         else:
@@ -200,11 +203,13 @@ class Arrivals(Struct, omit_defaults=True):
     def has_stopped(self, now: float, every: float) -> bool:
         """Return whether jobs used to come steadily, and no longer do."""
         longest_pause = max(self.pauses.values(), default=0)
-        span = max(STEADY_ROUNDS * every, self._pause_from(every), PAUSE_FACTOR * longest_pause)
+        span = max(
+            STEADY_ROUNDS * every, self._pause_threshold(every), PAUSE_FACTOR * longest_pause
+        )
         is_steady = self.jobs >= STEADY_JOBS and self.last - self.first >= span
-        return is_steady and now - self.last >= self._pause_from(every)
+        return is_steady and now - self.last >= self._pause_threshold(every)
 
-    def _pause_from(self, every: float) -> float:
+    def _pause_threshold(self, every: float) -> float:
         return max(SILENT_ROUNDS * every, SILENT_FACTOR * max(self.gaps.values(), default=0))
 
 
@@ -217,14 +222,14 @@ def _keep_longest(by_day: dict[int, float], at: float, seconds: float) -> None:
 
 
 LATE_ROUNDS, LATE_SECONDS, LATE_FACTOR = 5, 15, 10
-"""A job is late after so many rounds and seconds, and this many times the usual wait."""
+"""A job is late once it has waited 5 rounds, 15 seconds, and 10 times the usual wait."""
 
-FEWEST_SLOTS, MOST_SLOTS = 5, 20
-"""How many rounds with jobs make up the usual wait."""
+MIN_SLOTS, MAX_SLOTS = 5, 20
+"""The usual wait is computed from between 5 and 20 round-long intervals that had jobs."""
 
 
 class Backlog(Struct):
-    """A time in which a queue's next job has always waited longer than is normal."""
+    """A period in which a queue's next job has continuously waited longer than normal."""
 
     since: float
     longest_wait: float = 0
@@ -238,13 +243,13 @@ class Waits(Struct, omit_defaults=True):
     """How long the jobs of a queue wait for a worker."""
 
     slots: list[tuple[int, int, float]] = []
-    """Number, jobs and sum of their waits, of each of the last round-long times that had jobs."""
+    """For each recent round-long interval with jobs: its index, job count and total wait."""
     usual: float | None = None
-    """The median of their means, from before any backlog."""
+    """The median of the intervals' mean waits, frozen during a backlog; None until known."""
     usual_jobs: float = 0
-    """The median of their jobs."""
+    """The median number of jobs fetched per interval."""
     burst: int = 0
-    """The most jobs that arrived within the time of a round since the queue was last empty."""
+    """The most jobs added within one interval since the queue was last empty."""
     backlog: Backlog | None = None
     peaks: dict[int, float] = {}
     """The longest wait of a past backlog, by day."""
@@ -263,66 +268,69 @@ class Waits(Struct, omit_defaults=True):
         if self.slots and self.slots[-1][0] == number:
             _number, jobs, total = self.slots.pop()
         self.slots.append((number, jobs + 1, total + seconds))
-        del self.slots[:-MOST_SLOTS]
+        del self.slots[:-MAX_SLOTS]
 
     def advance(self, now: float, wait: float, arrived: int, every: float) -> None:
-        """Take in a round, in which the next job has waited for `wait` seconds."""
+        """Update the backlog after a round in which the next job had waited `wait` seconds."""
         self.burst = max(self.burst, arrived) if wait else 0
         if wait > max(shortest_late_wait(every) / LATE_ROUNDS, FEW * (self.usual or 0)):
             self.backlog = self.backlog or Backlog(now - wait)
             self.backlog.longest_wait = max(self.backlog.longest_wait, wait)
             self.backlog.rounds_with_arrivals += arrived > 0
-            # A batch that holds up no other job makes nobody late.
-            if self.backlog.rounds_with_arrivals >= FEW and wait >= self._late_from(now, every):
+            # A single bulk batch is harmless unless newer jobs keep arriving behind it.
+            if self.backlog.rounds_with_arrivals >= FEW and wait >= self._late_threshold(
+                now, every
+            ):
                 self.backlog.is_late = True
             return
         if self.backlog and not self.backlog.is_explained:
             _keep_longest(self.peaks, now, self.backlog.longest_wait)
             self.last_peak = now
         self.backlog = None
-        if len(self.slots) >= FEWEST_SLOTS:
+        if len(self.slots) >= MIN_SLOTS:
             self.usual = median(total / jobs for _number, jobs, total in self.slots)
             self.usual_jobs = median(jobs for _number, jobs, _total in self.slots)
 
-    def _late_from(self, now: float, every: float) -> float:
+    def _late_threshold(self, now: float, every: float) -> float:
         if self.usual is None:
             return float("inf")
-        # What happens every night is usual; what happened an hour ago is still a problem.
-        lately = int(self.last_peak // DAY) if now - self.last_peak < 12 * HOUR else None
-        peak = max((wait for day, wait in self.peaks.items() if day != lately), default=0)
+        # Peaks of earlier days, such as a nightly batch, count as normal. A peak in the last 12
+        # hours does not.
+        recent_day = int(self.last_peak // DAY) if now - self.last_peak < 12 * HOUR else None
+        peak = max((wait for day, wait in self.peaks.items() if day != recent_day), default=0)
         return max(shortest_late_wait(every), LATE_FACTOR * self.usual, 2 * peak)
 
 
 def shortest_late_wait(every: float) -> float:
-    """Return the wait below which no job is late, unless the team says so."""
+    """Return the minimum wait that counts as late, in seconds, unless `--expect` sets one."""
     return max(LATE_ROUNDS * every, LATE_SECONDS)
 
 
 LOOP_ROUNDS, LOOP_SECONDS = 10, 600
-"""The time within which workers must end again and again; the longer of the two."""
+"""The window in which repeated worker exits count as a crash loop. The longer one applies."""
 
 CALM_ROUNDS, CALM_SECONDS = 3, 20
-"""How long workers must last after a crash loop."""
+"""How long workers must stay up before a crash loop is over. The longer one applies."""
 
 
 class Lives(Struct, omit_defaults=True):
-    """The comings and goings of a queue's workers."""
+    """Tracks when a queue's workers connect and disconnect, to detect crash loops."""
 
     workers: dict[str, bool] = {}
-    """By address, whether it came after another one had ended."""
+    """For each connected worker, by address: whether it recently replaced one that exited."""
     last_end: float = 0
     last_restart: float = 0
     short_lives: list[float] = []
-    """The recent rounds in which a worker had ended that had only just replaced another."""
+    """The times of recent rounds in which such a replacement had already exited too."""
     stalls: list[float] = []
-    """The recent checks that found stalled jobs."""
+    """The times at which BullMQ's stalled check recently found jobs."""
     last_abandoned: float = 0
-    """The last sign that a worker ended in the middle of a job."""
+    """When a worker last appeared to exit in the middle of a job."""
     looping_since: float | None = None
     last_loop: float = 0
-    """The last round of a crash loop."""
+    """The time of the last round during a crash loop."""
     orphan_start: float | None = None
-    """When the job began that seemed to have no worker in the last round."""
+    """The start time of an active job that seemed to have no worker in the last round."""
 
     def stall(self, at: float) -> None:
         """Count a stalled job."""
@@ -333,7 +341,7 @@ class Lives(Struct, omit_defaults=True):
     def advance(
         self, now: float, ages: Mapping[str, int], every: float, *, has_fetched: bool
     ) -> None:
-        """Take in a round with the ages of the connected workers, by address."""
+        """Update after a round. `ages` has each worker's connection age in seconds, by address."""
         window = max(LOOP_ROUNDS * every, LOOP_SECONDS)
         ended = [came_after for address, came_after in self.workers.items() if address not in ages]
         came_and_went = has_fetched and not ages and not self.workers
@@ -357,12 +365,12 @@ class Lives(Struct, omit_defaults=True):
             self.last_loop = now
 
     def calm_down(self, now: float, last_completed: float, every: float) -> None:
-        """End a crash loop if workers have lasted, and have completed a job since the last end."""
+        """End a crash loop once workers have stayed up and completed a job since the last exit."""
         lives = len(self.short_lives)
         life = (self.last_end - self.short_lives[0]) / (lives - 1) if lives > 1 else 0
         calm = max(CALM_ROUNDS * every, CALM_SECONDS, 2 * life)
         is_calm = now - max(self.last_end, self.last_abandoned) >= calm
-        # Workers that start on demand go on ending, but leave no job behind.
+        # On-demand workers keep exiting, but without abandoning a job.
         is_graceful = now - self.last_abandoned >= max(LOOP_ROUNDS * every, LOOP_SECONDS)
         has_worked = last_completed > (self.last_abandoned if is_graceful else self.last_end)
         if (
@@ -373,6 +381,6 @@ class Lives(Struct, omit_defaults=True):
             self.looping_since, self.short_lives, self.stalls = None, [], []
 
     def may_be_looping(self, now: float, every: float) -> bool:
-        """Return whether the next rounds have to show if a restart was the first of many."""
+        """Return whether a worker crashed and restarted too recently to rule out a loop."""
         patience = max(1.5 * every, CALM_SECONDS)
         return max(now - self.last_restart, now - self.last_abandoned) < patience

@@ -1,4 +1,4 @@
-"""The figures and notices of the last week, in a database of bounded size."""
+"""Stores the last week's queue metrics and notices in a SQLite database of bounded size."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,10 +18,10 @@ from sturdis.watch.rounds import Round
 HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
 
 STEPS = {HOUR: 60, DAY: 300, WEEK: 3600}
-"""For each span that is kept, the seconds that one of its points covers."""
+"""The resolution of each retained time span, in seconds per data point."""
 
 MOST_QUEUES = 2_000
-"""Queues of a round that are recorded, those with the most waiting jobs first."""
+"""Maximum number of queues recorded per round. Those with the most waiting jobs are kept."""
 
 MOST_NOTICES = 5_000
 
@@ -54,27 +54,27 @@ INSERT INTO memory VALUES (?, ?, ?, ?) ON CONFLICT (span, at) DO UPDATE SET
 
 
 class Figures(NamedTuple):
-    """A queue in one round; or in several, with the worst of each gauge and the sum of counts."""
+    """A queue's metrics in one round. Over several, gauges keep the worst and counts add up."""
 
     waiting: int
-    """Jobs that could be fetched, also if the queue is paused."""
+    """The number of waiting jobs, including those of a paused queue."""
     oldest: int
     """Seconds for which the next job has waited."""
     completed: int
     failed: int
     seconds: float
-    """The time in which so many jobs completed and failed; 0: they were not counted."""
+    """The interval that `completed` and `failed` cover; 0 if they were not counted."""
     workers: int | None
-    """None: they are not visible."""
+    """The number of connected workers; None if they are not visible."""
 
     @property
     def throughput(self) -> float | None:
-        """Completed jobs a minute; None: unknown."""
+        """Completed jobs per minute; None if unknown."""
         return 60 * self.completed / self.seconds if self.seconds else None
 
     @property
     def failures(self) -> float | None:
-        """Failed jobs a minute; None: unknown."""
+        """Failed jobs per minute; None if unknown."""
         return 60 * self.failed / self.seconds if self.seconds else None
 
 
@@ -83,19 +83,19 @@ class Memory(NamedTuple):
 
     used: int
     limit: int
-    """0: there is none."""
+    """The value of maxmemory; 0 if there is no limit."""
 
 
-def figures_of(seen: Round, before: Baseline) -> dict[str, Figures]:
+def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
     """Return the figures of each queue that a round has read."""
     return {
         name: Figures(
             queue.after.held or queue.after.waiting,
-            _oldest(queue, seen.activity.get(name), seen.at),
-            *_finished(queue, seen.activity.get(name), before.queues.get(name), seen.at),
-            len(seen.workers_of(queue)) if seen.sees_workers(queue) else None,
+            _oldest(queue, round_.activity.get(name), round_.at),
+            *_finished(queue, round_.activity.get(name), before.queues.get(name), round_.at),
+            len(round_.workers_of(queue)) if round_.sees_workers(queue) else None,
         )
-        for name, queue in seen.queues.items()
+        for name, queue in round_.queues.items()
     }
 
 
@@ -116,20 +116,28 @@ def _finished(
     seconds = max(0.1, round(now - mark.ended, 1))
     if activity.is_complete:
         return activity.recent.completed, activity.recent.failed, seconds
-    # Events were missed, but what was added and is no longer there has ended.
+    # Events were missed, so estimate from the ID counter: jobs that were added and are no longer
+    # unfinished must have ended.
     added = queue.after.counter - mark.counter
     if not 0 <= added < SPARE_IDS:  # the counter was reset, or raised by a restore or a move
         return 0, 0, 0.0
     failed = max(activity.recent.failed, queue.after.counts.get("failed", 0) - mark.failed)
-    fewer = mark.unfinished - unfinished(queue.after.counts)
-    return max(activity.recent.completed, added + fewer - failed), failed, seconds
+    decrease = mark.unfinished - unfinished(queue.after.counts)
+    return max(activity.recent.completed, added + decrease - failed), failed, seconds
 
 
-def memory_of(seen: Round) -> Memory | None:
-    """Return the server's memory; None: the round has not seen it."""
-    found = (Memory(one.number("used_memory"), one.number("maxmemory")) for one in seen.masters)
-    known = (one for one in found if one.used)
-    return max(known, key=lambda one: (one.limit and one.used / one.limit, one.used), default=None)
+def memory_of(round_: Round) -> Memory | None:
+    """Return the memory of the fullest master; None if the round could not read it."""
+    readings = (
+        Memory(master.number("used_memory"), master.number("maxmemory"))
+        for master in round_.masters
+    )
+    known = (memory for memory in readings if memory.used)
+    return max(
+        known,
+        key=lambda memory: (memory.limit and memory.used / memory.limit, memory.used),
+        default=None,
+    )
 
 
 class History:
@@ -137,7 +145,7 @@ class History:
 
     Args:
         path: The file.
-        every: Seconds between rounds, which tells a gap from a pause.
+        every: Seconds between rounds, used to recognise gaps in the data.
 
     Raises:
         FormatError: `format.newer`.
@@ -185,12 +193,14 @@ class History:
         with self._opened() as database:
             for span, step in STEPS.items():
                 start = int(at // step * step)
-                database.executemany(ADD_QUEUE, ((span, start, name, *one) for name, one in kept))
+                database.executemany(
+                    ADD_QUEUE, ((span, start, name, *figures) for name, figures in kept)
+                )
                 if memory:
                     database.execute(ADD_MEMORY, (span, start, *memory))
                 database.execute("DELETE FROM queues WHERE span = ? AND at < ?", (span, at - span))
                 database.execute("DELETE FROM memory WHERE span = ? AND at < ?", (span, at - span))
-            rows = ((one.at, formats.encode(one)) for one in notices)
+            rows = ((notice.at, formats.encode(notice)) for notice in notices)
             database.executemany("INSERT INTO notices VALUES (?, ?)", rows)
             database.execute(
                 "DELETE FROM notices WHERE at < ? OR rowid <= (SELECT max(rowid) FROM notices) - ?",
@@ -217,7 +227,7 @@ class History:
         return self._with_gaps([(at, Memory(*values)) for at, *values in rows], STEPS[span])
 
     def finished(self, since: float) -> dict[str, tuple[int, int]]:
-        """Return the jobs of each queue that were seen to complete and to fail, within the hour."""
+        """Return each queue's completed and failed counts since a time within the last hour."""
         query = (
             "SELECT name, sum(completed), sum(failed) FROM queues WHERE span = ? AND at > ? "
             "GROUP BY name HAVING sum(seconds) > 0"
@@ -226,7 +236,7 @@ class History:
             return {row[0]: row[1:] for row in database.execute(query, (HOUR, since))}
 
     def last_queues(self) -> set[str]:
-        """Return the queues of the last hour in which any was seen."""
+        """Return the queue names of the most recent hour that has data."""
         query = (
             "SELECT name FROM queues WHERE span = :span "
             "AND at = (SELECT max(at) FROM queues WHERE span = :span)"
@@ -235,11 +245,11 @@ class History:
             return {row[0] for row in database.execute(query, {"span": WEEK})}
 
     def notices(self, since: float = 0) -> list[Notice]:
-        """Return what was told after a time, and the events that were not; oldest first."""
+        """Return the notices after a time, oldest first, including events that were not sent."""
         return list(self.each_notice(since))
 
     def each_notice(self, since: float) -> Iterator[Notice]:
-        """Yield the same without holding all in memory. The writer waits until the last."""
+        """Yield the notices after a time, one by one. Writes block until the iteration ends."""
         query = "SELECT notice FROM notices WHERE at > ? ORDER BY rowid"
         with self._opened() as database:
             yield from (formats.decode(row[0], Notice) for row in database.execute(query, (since,)))
@@ -247,10 +257,10 @@ class History:
     def _with_gaps(
         self, points: Sequence[tuple[int, _Point]], step: int
     ) -> list[tuple[int, _Point | None]]:
-        found: list[tuple[int, _Point | None]] = []
+        series: list[tuple[int, _Point | None]] = []
         for at, point in points:
             # Rounds drift against the steps, so one step may stay empty without a round missing.
-            if found and at - found[-1][0] > step + 1.5 * self._every:
-                found.append((found[-1][0] + step, None))
-            found.append((at, point))
-        return found
+            if series and at - series[-1][0] > step + 1.5 * self._every:
+                series.append((series[-1][0] + step, None))
+            series.append((at, point))
+        return series

@@ -1,6 +1,6 @@
 """Every id that `--ignore` can name.
 
-A finding may not come for months, so `watch` cannot tell a misspelling by what it has found.
+A finding may not occur for months, so ids are validated against this list instead.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -15,18 +15,18 @@ from sturdis.units import printable
 from sturdis.verify.checks import CHECKS
 from sturdis.watch import sight
 
-OF_UNSEEN = (
+UNSEEN_IDS = (
     *sight.SUBJECTS, sight.CHECKS, OTHER, "connection", "files", "queues.all", "queues.keys",
     "queues.memory", "server",
 )  # fmt: skip
 
-OF_LOGS = "logs."
-"""Begins the ids of `doctor --logs`, which a spec may accept too."""
+LOG_ID_PREFIX = "logs."
+"""The prefix of the ids of `doctor --logs`, which a spec may also ignore."""
 
 
 def known_ids() -> set[str]:
-    """Return the ids of all findings and events, and of all that can be unseen."""
-    ids = {*CATALOG, *OF_UNSEEN}
+    """Return the ids of all findings, events and "could not be seen" notes."""
+    ids = {*CATALOG, *UNSEEN_IDS}
     ids.update(check.id for check in CHECKS)
     ids.update(kind.value for kind in Kind)
     ids.update(former for names in FORMER_IDS.values() for former in names)
@@ -37,12 +37,12 @@ def misspelled_ids(rules: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each rule of `--ignore` whose id does not exist."""
     ids = known_ids()
     for rule in ignore.parse(rules).rules:
-        if not (ignore.Rule(rule.id).matches(ids) or rule.id.startswith(OF_LOGS)):
+        if not (ignore.Rule(rule.id).matches(ids) or rule.id.startswith(LOG_ID_PREFIX)):
             yield f"--ignore {printable(str(rule))} names no finding{_hint(rule.id, ids)}"
 
 
 def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterator[str]:
-    """Yield a warning for each rule whose queue is none of those that a server has."""
+    """Yield a warning for each rule of `--ignore` that names a queue the server does not have."""
     for rule in ignore.parse(rules).rules:
         on_queue = ignore.Rule("*", rule.queue)
         exists = any(on_queue.matches([rule.id], queue.name, queue.prefix) for queue in queues)

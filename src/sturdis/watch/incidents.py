@@ -1,8 +1,8 @@
 """Maps findings to the incidents of a pager.
 
-An incident stands for the findings of one urgency in one place, which is a queue or a part of the
-server. There are few of those, so a watcher that has lost its state can name all that its
-predecessor may have opened, and resolve those that no longer hold.
+One incident covers all findings of one urgency for one queue, or for one part of the server. That
+keeps the possible incidents few, so a watcher that has lost its state can enumerate them and
+resolve those that have ended.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,13 +15,13 @@ from sturdis.watch.tracking import Tracked
 RISKS = "risks"
 
 SERVER_PARTS = ("archive", "memory", "persistence", UNREACHABLE, "other")
-"""By the beginning of the ids of their findings."""
+"""The id prefixes by which server-wide findings are grouped into incidents."""
 
 LEVELS = range(len(RANKS) + 1, 2 * len(RANKS) + 1)
-"""The urgencies of problems."""
+"""The values of `urgency` for current problems. Standing risks are lower."""
 
 _FORMER = "finding"
-"""Begins the name of an incident that an earlier release opened for all queues with one id."""
+"""The name prefix of incidents from an earlier release, which opened one per finding id."""
 
 
 def _incident(finding: Diagnosis, level: int) -> str:
@@ -34,7 +34,7 @@ def _incident(finding: Diagnosis, level: int) -> str:
 
 
 def of_notice(notice: Notice) -> str:
-    """Return the name of the incident that a notice triggers; empty: it is an end."""
+    """Return the name of the incident that a notice triggers; empty for a resolution."""
     if notice.kind in ("event", "test"):
         return f"{notice.kind} {key_of(notice.finding)} {notice.at}"
     return "" if notice.kind == "resolved" else _incident(notice.finding, urgency(notice.finding))
@@ -63,6 +63,6 @@ def key(target: str, deployment: str, incident: str) -> str:
 
 
 def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:
-    """Return the keys of the incidents that a state without a list of them has left open."""
+    """Return the keys of incidents left open by an earlier release, which did not store them."""
     ids = {tracked.finding.id for tracked in findings if tracked.told in LEVELS}
     return {f"{_FORMER} {name}": digest(f"{target} {name} 0") for name in ids}

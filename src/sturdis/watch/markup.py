@@ -1,4 +1,4 @@
-"""Writes text for services that read markup."""
+"""Formats and escapes text for chat services that interpret Markdown and mentions."""
 
 import re
 
@@ -33,7 +33,7 @@ def markdown(text: str) -> str:
 
 
 def _literal(match: re.Match[str]) -> str:
-    """Set a word as code if it looks like markup: Slack would show a backslash as it is."""
+    """Format a word as code if it looks like markup. Slack has no backslash escapes."""
     word = match[0]
     if not _STYLING.search(word) or re.fullmatch("`[^`]+`", word):
         return word
@@ -41,5 +41,5 @@ def _literal(match: re.Match[str]) -> str:
 
 
 def inert(text: str) -> str:
-    """Return text in which a name cannot mention anybody: a zero-width space breaks the markup."""
+    """Defuse mentions such as @everyone, and disguised links, with a zero-width space."""
     return _MENTION.sub("\\g<0>\u200b", text)

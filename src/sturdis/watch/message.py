@@ -1,4 +1,4 @@
-"""The one message that `watch` makes of some notices: short for a phone, in full for a log."""
+"""Formats notices as one message: short for a phone, or in full for a log."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -18,16 +18,16 @@ from sturdis.watch.markup import has_command, inert
 from sturdis.watch.notices import KINDS, Notice, shown_time
 
 PHONE_LENGTH = 700
-"""Characters that fit a phone's screen. Only commands that bring jobs back may go beyond them."""
+"""The target length of a short message. Commands that restore or retry jobs may exceed it."""
 
 PROSE_LENGTH, TITLE_LENGTH = 160, 200
-"""Characters of a line of prose in a short message, and of a title."""
+"""Maximum characters of a line of prose in a short message, and of a title."""
 
 QUEUES_NAMED = 3
-"""Queues that a headline names of those with the same finding."""
+"""Maximum number of queues that a headline names."""
 
 UNDOS_SHOWN = 10
-"""Queues whose own commands a message has."""
+"""Maximum number of queues whose restore or retry commands a message lists."""
 
 SHORTENED = "The output of watch has the rest."
 
@@ -51,16 +51,16 @@ class Message(Struct, frozen=True, dict=True):
     target: str
     notices: Sequence[Notice]
     name: str = ""
-    """What the team calls the deployment; empty: the target stands for it."""
+    """The deployment's display name; if empty, the target is shown."""
     page: str = ""
-    """The address at which the team opens the page; empty: it has none."""
+    """The URL of the page of `watch`; empty if there is none."""
 
     @cached_property
     def groups(self) -> list[Group]:
-        """The most urgent first, and what later news has outdated last."""
+        """The notices in groups: the most urgent first, and superseded ones last."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
         for notice in self.notices:
-            # Of a problem only the first queue is shown, so its note must hold for all.
+            # A group shows only its first queue's note, so the note is part of the key.
             note = notice.ending or notice.note.partition(".")[0]
             key = notice.at, notice.kind, notice.finding.id, notice.finding.what, note
             groups.setdefault(key, []).append(notice)
@@ -76,13 +76,13 @@ class Message(Struct, frozen=True, dict=True):
 
     @property
     def priority(self) -> Priority:
-        """That of its most urgent news."""
+        """The highest priority among the latest notices of each finding."""
         latest = {_subject(notice): notice for notice in self.notices}
         return max(map(_priority, latest.values()))
 
     @property
     def link(self) -> str:
-        """The page, opened at the queue if the message is about one; empty: there is no page."""
+        """The page's URL, for one queue if all notices concern it; empty without a page."""
         places = {notice.finding.place for notice in self.notices}
         if not self.page or len(places) > 1 or "" in places:
             return self.page
@@ -91,7 +91,7 @@ class Message(Struct, frozen=True, dict=True):
 
     @property
     def title(self) -> str:
-        """One line: the deployment, the queue, and the most urgent news."""
+        """One line with the deployment, the queue, and the most urgent notice."""
         others = len(self.groups) - 1
         more = f" (and {others} more)" if others else ""
         return shortened(self._first_line, TITLE_LENGTH - len(more)) + more
@@ -103,15 +103,15 @@ class Message(Struct, frozen=True, dict=True):
 
     @property
     def body(self) -> str:
-        """The title's news and all other in full, as plain text."""
+        """The full, unshortened message as plain text."""
         text = self._text([_Detail.FULL] * len(self.groups))
         return "\n".join(filter(None, (self._first_line, text, self.link)))
 
     def summary(self, limit: int | None = None) -> str:
-        """Return what follows the title on a phone, without the link.
+        """Return the short body of the message, without its title and link.
 
         Args:
-            limit: Characters that it must not exceed, even at the cost of commands.
+            limit: A hard limit in characters, for which even commands are dropped.
         """
         details = [_Detail.SHORT] * len(self.groups)
         lengths = [len(_paragraph(group, _Detail.SHORT)) + 2 for group in self.groups]
@@ -126,7 +126,7 @@ class Message(Struct, frozen=True, dict=True):
         text = self._text(details)
         if min(details) > _Detail.HEADLINE and len(text) <= (limit or len(text)):
             return text
-        # Whole lines only: a part of a command may do something else.
+        # Drop whole lines only: a truncated command could do something else.
         lines = [*text.split("\n"), SHORTENED]
         while limit and lines[1:] and len("\n".join(lines)) > limit:
             del lines[-2]
@@ -178,7 +178,7 @@ def _headline(group: Group) -> str:
 def _paragraph(group: Group, detail: _Detail) -> str:
     if detail <= _Detail.HEADLINE:
         return f"{_headline(group)} [{group[0].finding.id}]" if detail else ""
-    explain = _end if group[0].kind == "resolved" else _trouble
+    explain = _resolution_lines if group[0].kind == "resolved" else _problem_lines
     lines = (_headline(group), _status(group, detail), *explain(group, detail))
     return "\n".join(filter(None, lines))
 
@@ -205,7 +205,7 @@ def _status(group: Group, detail: _Detail) -> str:
     return f"{status} [{first.finding.id}]"
 
 
-def _end(group: Group, detail: _Detail) -> Iterator[str]:
+def _resolution_lines(group: Group, detail: _Detail) -> Iterator[str]:
     noted = [notice for notice in group if notice.note]
     if not any(map(_brings_jobs_back, group)) and len({notice.note for notice in group}) == 1:
         yield group[0].note
@@ -218,24 +218,27 @@ def _end(group: Group, detail: _Detail) -> Iterator[str]:
         yield f"With --json or --listen, watch shows the failed jobs of {others} more."
 
 
-def _trouble(group: Group, detail: _Detail) -> Iterator[str]:
+def _problem_lines(group: Group, detail: _Detail) -> Iterator[str]:
     first = group[0]
     is_full = detail is _Detail.FULL
-    # Each queue has its own undo, whereas the cure of a problem differs only in the name.
+    # Each queue of an event needs its own undo command. A problem's advice differs only in the
+    # queue's name, so one example is enough.
     shown = [notice.finding for notice in group[: UNDOS_SHOWN if first.kind == "event" else 1]]
     others = [notice.finding for notice in group[len(shown) :]]
     which = ", for the first" + (f" {len(shown)}" if shown[1:] else "")
     evidence = []
     for finding in shown:
-        seen = finding.seen if group[1:] else finding.seen.removeprefix(f"{finding.place}: ")
-        evidence.append(seen if is_full else _clipped(seen, "; "))
+        text = finding.seen if group[1:] else finding.seen.removeprefix(f"{finding.place}: ")
+        evidence.append(text if is_full else _clipped(text, "; "))
     yield f"Seen{which if others else ''}: " + "\n".join(evidence)
     if detail >= _Detail.SHORT:
         yield f"Why: {first.finding.why if is_full else _clipped(first.finding.why, '. ', '; ')}"
-    cures = dict.fromkeys(finding.do for finding in shown)
-    is_partial = any(finding.do not in cures for finding in others)
+    remedies = dict.fromkeys(finding.do for finding in shown)
+    is_partial = any(finding.do not in remedies for finding in others)
     lines = [
-        line for cure in _without_repeats([*cures]) for line in commands_last(cure).split("\n")
+        line
+        for remedy in _without_repeats([*remedies])
+        for line in commands_last(remedy).split("\n")
     ]
     yield f"Do{which if is_partial else ''}: " + "\n".join(lines if is_full else map(_gist, lines))
     if is_partial and first.kind == "event":
@@ -243,9 +246,9 @@ def _trouble(group: Group, detail: _Detail) -> Iterator[str]:
     yield first.note
 
 
-def _without_repeats(cures: Sequence[str]) -> Iterator[str]:
+def _without_repeats(remedies: Sequence[str]) -> Iterator[str]:
     """Yield advice without the steps that later advice repeats; a step includes its heading."""
-    steps = [re.split(r"(?<!:)\n", cure) for cure in cures]
+    steps = [re.split(r"(?<!:)\n", remedy) for remedy in remedies]
     for number, own in enumerate(steps, start=1):
         later = {step for others in steps[number:] for step in others}
         if rest := [step for step in own if step not in later]:
@@ -263,7 +266,7 @@ def _clipped(prose: str, *separators: str) -> str:
 
 
 def _gist(advice: str) -> str:
-    """Return a line of advice without its later sentences, unless they have something to type."""
+    """Shorten a long line of advice to its first sentence, unless it has a command or option."""
     sentences = re.split(r"(?<=\.) (?=[A-Z])", advice)
     if len(advice) <= PROSE_LENGTH or has_command(advice) or "--" in advice:
         return advice

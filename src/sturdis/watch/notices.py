@@ -1,4 +1,4 @@
-"""What `watch` has to tell: notices, and how urgent each is."""
+"""Notices, the items that `watch` sends, and how urgent each is."""
 
 import hashlib
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from sturdis.doctor.diagnosis import RANKS, Diagnosis
 Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test"]
 
 KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "test")
-"""In the order of a message."""
+"""The kinds of notices, in the order in which a message lists them."""
 
 SETTINGS = ids_with(Trait.SETTING)
 
@@ -32,41 +32,44 @@ DOUBTFUL_ENDS = {
     LAPSED: "No longer watched",
     **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), "Ended, perhaps without a cure"),
 }
-"""The outcomes of the ends that are no good news, by their notes."""
+"""The label to show instead of "Resolved" when a finding ends without a fix, by its note."""
 
 
 class Notice(Struct, frozen=True):
-    """One piece of news."""
+    """An item to send: an event, or a finding that has begun, persists or has ended."""
 
     kind: Kind
     at: float
     """When `watch` learned of it, in seconds since the epoch."""
     finding: Diagnosis
-    """With `since` set. An event has the same fields, and happened between `since` and `at`."""
+    """The finding, with `since` set. An event happened between `since` and `at`."""
     note: str = ""
     lost_jobs: int = 0
-    """How many an event has taken."""
+    """The number of jobs that an event lost."""
     outcome: str = ""
     """How a finding has ended, in a few words; see `ending`."""
     retry: str = ""
-    """The advice for the failed jobs that an end leaves."""
+    """The command that retries the failed jobs left by a resolved finding; may be empty."""
     is_escalation: bool = False
-    """Whether the finding was told before, as less urgent."""
+    """Whether the finding was sent before, and is now more urgent or affects more."""
 
     @property
     def ending(self) -> str:
-        """The outcome of an end, also of one that was stored without it; otherwise empty."""
+        """The label of a resolution, such as "Resolved"; empty for other kinds.
+
+        For a notice that was stored without `outcome`, it is derived from the note.
+        """
         if self.kind != "resolved":
             return ""
         return self.outcome or DOUBTFUL_ENDS.get(self.note, RESOLVED)
 
     @property
     def needs_attention(self) -> bool:
-        """Whether it is an end that leaves something to do."""
+        """Whether this is a resolution that still needs action, such as retrying jobs."""
         return self.kind == "resolved" and self.ending != RESOLVED
 
     def values(self) -> dict[str, object]:
-        """Return it for JSON."""
+        """Return the notice as a JSON object."""
         finding = self.finding
         return {
             "kind": self.kind,
@@ -90,10 +93,10 @@ class Notice(Struct, frozen=True):
 
 
 def is_problem(finding: Diagnosis) -> bool:
-    """Return whether a finding is a problem; False: it is a standing risk.
+    """Return whether a finding is a current problem, rather than a risky setting.
 
-    Doctor also calls a stopped backup a risk, since no job is harmed yet. To a team that had a
-    backup a minute ago, it is something that has broken.
+    Doctor calls a stopped backup a risk, since no job is harmed yet. Here it is a problem, because
+    something that worked has broken.
     """
     return finding.is_wrong_now or finding.id not in SETTINGS
 
@@ -104,14 +107,17 @@ def urgency(finding: Diagnosis) -> int:
 
 
 def key_of(finding: Diagnosis) -> str:
-    """Return what identifies a finding across rounds. A queue may move to another master."""
-    # Jobs that wait in the backup for a restore must not mask a backup that stops.
+    """Return the key that identifies a finding across rounds.
+
+    For a queue the key omits the node, since a queue may move to another master.
+    """
+    # Archive findings share one id, and an unrestored loss must not mask a stopped backup.
     variant = finding.what if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.place or finding.node, variant))
 
 
 def digest(text: str) -> str:
-    """Return a key of 32 characters that stands for a text."""
+    """Return a hash of a text, as 32 hexadecimal digits."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 
 

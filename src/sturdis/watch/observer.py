@@ -1,4 +1,4 @@
-"""Follows the jobs during and between rounds, chooses what a round examines, and judges it."""
+"""Reads job events continuously, picks the queues to sample, and adds history-based findings."""
 
 import threading
 import time
@@ -27,11 +27,11 @@ from sturdis.watch.feed import Feed
 from sturdis.watch.rounds import Round
 from sturdis.watch.tally import Record, Tally, without_ids
 
-READS_A_ROUND = 4
-"""How often quiet streams are read in the time of one round."""
+POLLS_PER_ROUND = 4
+"""How often quiet event streams are polled between two rounds."""
 
-SHORTEST_PAUSE = 0.1
-"""Seconds between two reads of busy streams, and between two looks for messages of Bull."""
+MIN_POLL_SECONDS = 0.1
+"""The shortest interval between polls of busy streams. Bull's Pub/Sub is polled twice as often."""
 
 FORGOTTEN_SECONDS = 86_400
 """Time after which the history of a queue that no longer exists is dropped."""
@@ -41,7 +41,7 @@ MAX_ABSENT_QUEUES = 200
 NEED_A_SURVEY = ids_with(Trait.NEEDS_ALL_QUEUES)
 
 NEED_NO_SAMPLES = frozenset({"archive", *(check.id for check in CHECKS)})
-"""Findings that every round sees, whatever it examines."""
+"""The findings that every round can detect, whichever queues it samples."""
 
 
 class Stored(Struct):
@@ -55,10 +55,10 @@ class Observer(AbstractContextManager["Observer"]):
     """Keeps the history of each queue of a target.
 
     Args:
-        path: The file that keeps it across restarts. A damaged one is replaced.
+        path: The file that stores the history across restarts. A damaged one is replaced.
         every: Seconds between rounds.
-        expectations: Those of the team.
-        warn: Is told of expectations that name no queue, and when the file cannot be written.
+        expectations: The user's expectations, from `--expect` and the spec.
+        warn: Called if an expectation names no queue, or the file cannot be written.
         stays_connected: Whether the server's address is valid between rounds.
 
     Raises:
@@ -82,8 +82,8 @@ class Observer(AbstractContextManager["Observer"]):
         self._feeds_of_round: dict[str, Feed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
-        self._patience: dict[Queue, reasons.Patience] = defaultdict(reasons.Patience)
-        self._open: list[tuple[Diagnosis, bool]] = []
+        self._backoff: dict[Queue, reasons.Patience] = defaultdict(reasons.Patience)
+        self._open_findings: list[tuple[Diagnosis, bool]] = []
         self._round, self._last_survey, self._began = 0, -reasons.TURN_ROUNDS, 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # the masters of a Redis Cluster are sampled side by side
@@ -95,13 +95,20 @@ class Observer(AbstractContextManager["Observer"]):
             feed.close()
 
     def begin_round(self, findings: Iterable[tuple[Diagnosis, bool]]) -> bool:
-        """Return whether the round is to be a survey, given what is open and whether it is told."""
-        self._open, self._feeds_of_round, self._began = [*findings], {}, time.time()
+        """Start a round, and return whether it must sample every queue.
+
+        `findings` are the open findings, each with whether it has been notified.
+        """
+        self._open_findings, self._feeds_of_round, self._began = [*findings], {}, time.time()
         self._round += 1
-        of_server = [(finding, is_told) for finding, is_told in self._open if not finding.queue]
+        of_server = [
+            (finding, is_notified)
+            for finding, is_notified in self._open_findings
+            if not finding.queue
+        ]
         lacks_evidence = any(
-            finding.id in NEED_A_SURVEY and (finding.is_wrong_now or not is_told)
-            for finding, is_told in of_server
+            finding.id in NEED_A_SURVEY and (finding.is_wrong_now or not is_notified)
+            for finding, is_notified in of_server
         )
         if lacks_evidence or self._round - self._last_survey >= reasons.TURN_ROUNDS:
             self._last_survey = self._round
@@ -109,7 +116,7 @@ class Observer(AbstractContextManager["Observer"]):
         return False
 
     def focus(self, link: Link, glance: Glance) -> Focus:
-        """Read the events of a master, and return what they and its counts give a reason for."""
+        """Read a master's new events, and return which queues this round should sample."""
         is_node = glance.info.get("cluster_enabled") == "1"
         node = str(link.address) if is_node else ""
         with self._lock:
@@ -124,17 +131,23 @@ class Observer(AbstractContextManager["Observer"]):
             feed.refusal = str(error)
         if feed.refusal:
             return Focus({snapshot.queue for snapshot in glance.queues})
-        at, info = self._infos.get(node, (glance.at, glance.info))
+        previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
         self._infos[node] = glance.at, glance.info
-        in_doubt = {one.place for one, _is_told in self._open if one.id not in NEED_NO_SAMPLES}
+        with_findings = {
+            finding.place
+            for finding, _is_notified in self._open_findings
+            if finding.id not in NEED_NO_SAMPLES
+        }
         clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
         chosen = {
             snapshot.queue
             for snapshot in glance.queues
-            if self._has_reason(snapshot, feed, clients) or str(snapshot.queue) in in_doubt
+            if self._needs_sampling(snapshot, feed, clients) or str(snapshot.queue) in with_findings
         }
         return Focus(
-            chosen, "" in in_doubt or reasons.is_strained(info, glance.info, glance.at - at)
+            chosen,
+            "" in with_findings
+            or reasons.is_strained(previous_info, glance.info, glance.at - previous_at),
         )
 
     def _read(self, link: Link, feed: Feed, glance: Glance) -> None:
@@ -153,12 +166,12 @@ class Observer(AbstractContextManager["Observer"]):
         feed.follow(link, glance.queues, tally_of, lambda queue: str(queue) in self._tallies)
         feed.read(link)
 
-    def _has_reason(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
+    def _needs_sampling(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
         queue, now = snapshot.queue, feed.now
         tally, expected = feed.tallies[queue], self._expectations.of(queue)
         hints = [*reasons.hints(snapshot, self._snapshots.get(queue), tally, now)]
-        is_due = self._patience[queue].is_due(hints, self._round)
-        # Where workers cannot be seen, that is no reason in every round.
+        is_due = self._backoff[queue].is_due(hints, self._round)
+        # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
         has_workers = isinstance(clients.clients, Unseen) or bool(clients.named_for(queue))
         return is_due or reasons.is_troubled(
             snapshot, tally, expected, now, has_workers=has_workers
@@ -173,62 +186,62 @@ class Observer(AbstractContextManager["Observer"]):
     def wait(self, stop: threading.Event, until: float) -> None:
         """Follow the events until a time of the monotonic clock, or until `stop` is set."""
         last_read = time.monotonic()
-        while not stop.is_set() and (left := until - time.monotonic()) > 0:
+        while not stop.is_set() and (remaining := until - time.monotonic()) > 0:
             feeds = [feed for feed in self._feeds.values() if feed.address]
-            pauses = (feed.seconds_to_overflow / READS_A_ROUND for feed in feeds)
-            pause = max(SHORTEST_PAUSE, min([max(2.0, self._every / READS_A_ROUND), *pauses]))
-            step = SHORTEST_PAUSE / 2 if any(feed.has_channels for feed in feeds) else pause
-            system.wait(stop, min(left, step))
+            pauses = (feed.seconds_to_overflow / POLLS_PER_ROUND for feed in feeds)
+            pause = max(MIN_POLL_SECONDS, min([max(2.0, self._every / POLLS_PER_ROUND), *pauses]))
+            step = MIN_POLL_SECONDS / 2 if any(feed.has_channels for feed in feeds) else pause
+            system.wait(stop, min(remaining, step))
             now = time.monotonic()
             is_due = now - last_read >= pause and until - now > pause / 2
             for feed in feeds:
                 feed.read_between_rounds(only_channels=not is_due)
             last_read = now if is_due else last_read
 
-    def judge(self, seen: Round, commands: Commands) -> Round:
-        """Return a round with the activity of its queues, and with what their histories show."""
+    def judge(self, round_: Round, commands: Commands) -> Round:
+        """Return the round with each queue's job statistics and history-based findings added."""
         by_place: dict[str, list[Diagnosis]] = defaultdict(list)
-        for finding in seen.diagnoses.found:
+        for finding in round_.diagnoses.found:
             by_place[finding.place].append(finding)
-        told: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
-        for finding, is_told in self._open:
-            if is_told:
-                told[finding.place][finding.id] = finding
-        is_stopped = any(finding.id in STOPS_WRITES for finding in seen.diagnoses.found)
-        activity, lapsed, unseen = {}, set(), [*seen.diagnoses.unseen]
+        notified: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
+        for finding, is_notified in self._open_findings:
+            if is_notified:
+                notified[finding.place][finding.id] = finding
+        is_stopped = any(finding.id in STOPS_WRITES for finding in round_.diagnoses.found)
+        activity, lapsed, unseen = {}, set(), [*round_.diagnoses.unseen]
         missed: list[Diagnosis] = []
         for feed in self._feeds_of_round.values():
             if feed.refusal:
                 unseen.append(Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",)))
             for queue, tally in feed.tallies.items():
-                if (samples := seen.queues.get(name := str(queue))) is None:
+                if (samples := round_.queues.get(name := str(queue))) is None:
                     continue
                 samples = replace(samples, expected=self._expectations.of(queue))
-                _follow_workers(tally, samples, seen, feed.now, self._every)
+                _follow_workers(tally, samples, round_, feed.now, self._every)
                 activity[name] = tally.end_round(samples.after, feed.now)
                 case = rules.Case(
                     samples, tally.record, activity[name], feed.now, self._every, commands,
-                    told[name], is_stopped,
+                    notified[name], is_stopped,
                 )  # fmt: skip
                 by_place[name] = rules.judge(case, by_place[name])
                 lapsed |= {(finding_id, name) for finding_id in case.lapsed}
                 missed += case.events
-        self._end_round(seen)
+        self._end_round(round_)
         findings = ranked([finding for findings in by_place.values() for finding in findings])
-        diagnoses = replace(seen.diagnoses, found=findings, unseen=tuple(unseen))
+        diagnoses = replace(round_.diagnoses, found=findings, unseen=tuple(unseen))
         return replace(
-            seen,
+            round_,
             diagnoses=diagnoses,
             activity=activity,
             lapsed=frozenset(lapsed),
             missed_failures=missed,
         )
 
-    def _end_round(self, seen: Round) -> None:
-        self._snapshots = {samples.queue: samples.after for samples in seen.queues.values()}
-        self._has_begun = self._has_begun or seen.has_all_queues
-        if not seen.has_all_queues:
-            return self._save() if seen.masters else None
+    def _end_round(self, round_: Round) -> None:
+        self._snapshots = {samples.queue: samples.after for samples in round_.queues.values()}
+        self._has_begun = self._has_begun or round_.has_all_queues
+        if not round_.has_all_queues:
+            return self._save() if round_.masters else None
         if not self._has_checked_names:
             self._has_checked_names = True
             for warning in self._expectations.unknown_queues(self._snapshots):
@@ -236,22 +249,22 @@ class Observer(AbstractContextManager["Observer"]):
         for node, feed in [*self._feeds.items()]:
             if feed not in self._feeds_of_round.values():
                 self._feeds.pop(node).close()
-        for queue in self._patience.keys() - self._snapshots.keys():
-            del self._patience[queue]
-        absent = [name for name in self._tallies if name not in seen.queues]
+        for queue in self._backoff.keys() - self._snapshots.keys():
+            del self._backoff[queue]
+        absent = [name for name in self._tallies if name not in round_.queues]
         absent.sort(key=lambda name: -self._tallies[name].record.last_round)
         for rank, name in enumerate(absent):
-            age = seen.at - self._tallies[name].record.last_round
+            age = round_.at - self._tallies[name].record.last_round
             if rank >= MAX_ABSENT_QUEUES or age > FORGOTTEN_SECONDS:
                 del self._tallies[name]
         return self._save()
 
     def _save(self) -> None:
         stored = Stored(queues={name: tally.record for name, tally in self._tallies.items()})
-        beside = self._path.with_suffix(".new")
+        temporary = self._path.with_suffix(".new")
         try:
-            beside.write_bytes(formats.encode(stored))
-            beside.replace(self._path)
+            temporary.write_bytes(formats.encode(stored))
+            temporary.replace(self._path)
         except OSError as error:
             self._warn(f"{self._path} could not be written: {error.strerror or error}")
 
@@ -266,11 +279,11 @@ def _load(path: Path) -> dict[str, Record]:
 
 
 def _follow_workers(
-    tally: Tally, queue: QueueSamples, seen: Round, now: float, every: float
+    tally: Tally, queue: QueueSamples, round_: Round, now: float, every: float
 ) -> None:
-    """Show a queue's record which workers have come and gone, if they are visible."""
-    lives, workers = tally.record.lives, seen.workers_of(queue)
-    if seen.sees_workers(queue):
+    """Update a queue's crash loop detection with the connected workers, if they are visible."""
+    lives, workers = tally.record.lives, round_.workers_of(queue)
+    if round_.sees_workers(queue):
         ages = {worker.address: worker.age or 0 for worker in workers}
         if active := queue.after.counts.get("active", 0):
             started = tally.earliest_start(active)

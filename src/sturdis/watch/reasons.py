@@ -1,4 +1,4 @@
-"""Decides what a round examines closely: docs/decisions/monitoring.md#rounds."""
+"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds."""
 
 from collections.abc import Iterator, Mapping
 
@@ -12,10 +12,10 @@ from sturdis.doctor.judge.trends import OVERLONG_SECONDS
 from sturdis.watch.tally import Tally
 
 TURN_ROUNDS = 120
-"""Rounds after which everything is examined, with or without a reason."""
+"""Every queue is sampled at least once in this many rounds."""
 
 BUSY_SHARE = 0.3
-"""Share of a core from which the server's load is looked into."""
+"""CPU use, as a fraction of one core, above which the server's load is sampled."""
 
 ODD_EVENTS = ("deduplicated", "delayed", "duplicated", "failed")
 """Events that a healthy queue may have in every round, but that can be the sign of a problem."""
@@ -24,7 +24,7 @@ ODD_EVENTS = ("deduplicated", "delayed", "duplicated", "failed")
 def is_troubled(
     queue: QueueSnapshot, tally: Tally, expected: Expectation, now: float, *, has_workers: bool
 ) -> bool:
-    """Return whether a queue shows something that is examined in every round."""
+    """Return whether a queue has a symptom that justifies sampling it in every round."""
     kinds, active = tally.kinds, queue.counts.get("active", 0)
     if queue.waiting or queue.counts.get("paused"):
         wait = tally.wait(queue, now) if kinds["active"] else _age_of_next(queue, now)
@@ -52,7 +52,7 @@ def _age_of_next(queue: QueueSnapshot, now: float) -> float:
 def hints(
     queue: QueueSnapshot, before: QueueSnapshot | None, tally: Tally, now: float
 ) -> Iterator[str]:
-    """Yield what is worth a look at a queue, but less so each time that it has come to nothing."""
+    """Yield weak signs of trouble, for which a queue is sampled with exponential backoff."""
     if before is None:
         yield "new"
     else:
@@ -73,11 +73,11 @@ def hints(
 
 
 class Patience:
-    """Doubles the pause between two examinations of a queue that have the same hint as reason."""
+    """Exponential backoff for sampling a queue that keeps showing the same weak sign."""
 
     def __init__(self) -> None:
         self._due: dict[str, tuple[int, int]] = {}
-        """By hint: the round in which it counts again, and the pause before that."""
+        """For each hint: the next round in which it counts, and the current backoff in rounds."""
 
     def is_due(self, current: list[str], round_number: int) -> bool:
         """Return whether the hints of a round are a reason to examine the queue."""
@@ -96,18 +96,18 @@ class Patience:
 
 def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
     """Return whether two readings of INFO give a reason to sample the server over time."""
-    between = ServerActivity(seconds, before, after)
+    interval = ServerActivity(seconds, before, after)
     refused = any(
         replies.errors(after, word) > replies.errors(before, word) for word in REFUSED_WRITES
     )
-    scripts_before, scripts_after = between.script_errors
+    scripts_before, scripts_after = interval.script_errors
     return (
         refused
         or scripts_after > scripts_before
-        or between.risen("aof_delayed_fsync") > 0
-        or between.risen("rejected_connections") > 0
+        or interval.risen("aof_delayed_fsync") > 0
+        or interval.risen("rejected_connections") > 0
         or replies.calls(after, "keys") > replies.calls(before, "keys")
-        or between.risen("total_connections_received") > CHURN * max(2.0, seconds)
+        or interval.risen("total_connections_received") > CHURN * max(2.0, seconds)
         or _processor_seconds(after) - _processor_seconds(before) > BUSY_SHARE * max(1.0, seconds)
     )
 

@@ -1,8 +1,8 @@
-"""Decides whether a finding is cured, where doctor's report does not show that.
+"""Decides whether a problem has really been fixed, where doctor's report cannot show that.
 
-Doctor reports a finding that rests on past jobs while their traces are sampled, which in a quiet
-queue is for hours or days. And it drops a finding whose jobs were only removed or retried. As in
-`History`, times are ages in seconds.
+Doctor keeps reporting old failures while they are in its sample, which in a quiet queue can be
+days. It also drops a finding whose jobs were merely removed or retried. Times in this module are
+ages in seconds.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -25,14 +25,14 @@ DOUBTS = {
     **dict.fromkeys(_CURED_BY_A_COMPLETION, NOT_COMPLETED),
     "queue.paused": STILL_PAUSED,
 }
-"""The findings whose cause can outlast their jobs, and what to say if no cure was seen."""
+"""Findings that can disappear without being fixed, each with the note to send in that case."""
 
 Evidence = tuple[Sequence[float], Sequence[float]]
-"""When jobs had the problem, and when jobs completed without it."""
+"""The ages of the jobs that had the problem, and of those that completed without it."""
 
 
 class Recovery(NamedTuple):
-    """The jobs that went well since a problem last showed."""
+    """The jobs that succeeded since a problem last occurred, and how many seconds ago that was."""
 
     jobs: int
     seconds: float
@@ -45,7 +45,10 @@ def shows_cure(
     workers: Sequence[Client],
     seconds: float,
 ) -> bool:
-    """Return whether, within the last seconds, a queue did what a finding of `DOUBTS` prevents."""
+    """Return whether a queue has shown in the last `seconds` that a finding is fixed.
+
+    Depending on the finding's id, that is a resumed queue, a fetched job or a completed one.
+    """
     if finding == "queue.paused":
         return not queue.after.is_paused
     if activity.recent.completed or (activity.started and finding in _CURED_BY_A_FETCH):
@@ -67,37 +70,40 @@ def shows_cure(
 
 
 def recovery(finding: str, history: History) -> Recovery | None:
-    """Return what shows that the finding with an id is over; None: nothing does."""
+    """Return the successes that show that a finding is over; None if there are too few."""
     bad, good = _EVIDENCE[finding](history) if finding in _EVIDENCE else ((), ())
     if not bad:
         return None
     first, last = max(bad), min(bad)
-    since = sum(age < last for age in good)
+    good_since = sum(age < last for age in good)
     # A problem that hits one job in twenty is not over after three good ones.
-    between = sum(last <= age < first for age in good)
-    return Recovery(since, last) if since >= FEW * (1 + between // len(bad)) else None
+    good_between = sum(last <= age < first for age in good)
+    return (
+        Recovery(good_since, last) if good_since >= FEW * (1 + good_between // len(bad)) else None
+    )
 
 
 def is_past(finding: str, history: History, watched: float, every: float) -> bool:
-    """Return whether a finding is over, and has not just happened.
+    """Return whether a finding is old history, which is not worth a notification.
 
-    In a busy queue good jobs follow every bad one at once, so a recovery alone would hide all.
+    Its last occurrence must not be recent. Later successes alone are not enough, because in a busy
+    queue they follow every failure at once.
 
     Args:
         finding: Its id.
-        history: That of its queue.
+        history: The sampled jobs and events of its queue.
         watched: For how long the queue has been watched.
         every: The time between two rounds.
     """
     recovered = recovery(finding, history)
-    # Without events a stall is dated by the job's start, and takes that long to be found.
+    # Without events, a stall is dated by the job's start, which is well before it is detected.
     recent = min(watched, ONE_INCIDENT_SECONDS + FEW * every)
     return recovered is not None and recovered.seconds > recent
 
 
 def _ends(history: History, kind: str, jobs: Sequence[Job]) -> list[tuple[str, float]]:
-    """Return the ids and ages of finished jobs; events go first, as the server dates them."""
-    events = [(one.job, one.age) for one in history.of_kind(kind)]
+    """Return the IDs and ages of finished jobs. Events are preferred: they have server time."""
+    events = [(event.job, event.age) for event in history.of_kind(kind)]
     return events or [(job.id, job.finished) for job in jobs if job.finished is not None]
 
 
@@ -109,7 +115,7 @@ def _failing(history: History) -> Evidence:
 
 def _aborted(history: History) -> Evidence:
     signs = tuple(known.sign for known in KNOWN_ERRORS)
-    bad = [one.age for one in history.of_kind("failed") if one.detail.startswith(signs)]
+    bad = [event.age for event in history.of_kind("failed") if event.detail.startswith(signs)]
     kept = (job.finished for job in history.failed if job.error.startswith(signs))
     completed = _ends(history, "completed", history.completed)
     return bad or [age for age in kept if age is not None], [age for _job, age in completed]
@@ -119,7 +125,7 @@ def _stalling(history: History) -> Evidence:
     jobs = (*history.completed, *history.pending, *history.failed)
     stalled = (job for job in jobs if job.stalls or job.error.startswith(STALLED))
     stalls = {job.id: job.started for job in stalled if job.started is not None}
-    stalls |= {one.job: one.age for one in history.of_kind("stalled")}
+    stalls |= {event.job: event.age for event in history.of_kind("stalled")}
     completed = _ends(history, "completed", history.completed)
     return [*stalls.values()], [age for job, age in completed if job not in stalls]
 
@@ -137,10 +143,10 @@ def _clock(history: History) -> Evidence:
         return any(age is not None and age < -CLOCK_SECONDS for age in ages)
 
     def age_of(job: Job) -> float:
-        """Return the earliest of its times, which a clock that is ahead has not written."""
+        """Return the age of the job's earliest timestamp, the one least likely to be skewed."""
         return max(job.added or 0, job.started or 0, 0)
 
-    added = {one.job: one.age for one in history.of_kind("added")}
+    added = {event.job: event.age for event in history.of_kind("added")}
     oldest = history.events[0].age if history.events else 0
     jobs = (*history.completed, *history.pending, *history.failed)
     ahead = (job for job in jobs if is_ahead(job.started, None if job.is_scheduled else job.added))

@@ -1,4 +1,4 @@
-"""What one round saw, and what it could not see."""
+"""The observations of one round of `watch`, and its blind spots."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -20,39 +20,39 @@ NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
 NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
 
 LONG_LIST = 2_000
-"""Entries from which a round only samples a list: a page of `jobs.lists`."""
+"""The list length from which a round reads only a sample: one page of `jobs.lists`."""
 
 SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
 
 SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
-"""The blind spots that a round without samples lacks."""
+"""The blind spots that come from sampling, and that a check of all keys removes."""
 
 
 class Round(Struct, frozen=True, dict=True):
-    """One examination."""
+    """The result of one run of doctor."""
 
     began: float
     at: float
-    """Its end. Both are seconds since the epoch."""
+    """When the round ended. This and `began` are Unix seconds."""
     diagnoses: Diagnoses
     masters: Sequence[ServerActivity] = ()
     """The samples of the masters that answered."""
     activity: Mapping[str, QueueActivity] = {}
-    """What became of the jobs of each queue, by the same names as `queues`."""
+    """The job statistics of each queue, with the same keys as `queues`."""
     lapsed: frozenset[tuple[str, str]] = frozenset()
-    """Id and place of the findings that were given up for their age, without a cure."""
+    """The id and queue of each finding that expired with age, without being fixed."""
     missed_failures: Sequence[Diagnosis] = ()
-    """The failures that began and ended while `watch` was away, as events."""
+    """Events for failure periods that began and ended while `watch` was not running."""
 
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
-        """The queues that were read, by the name that findings have for them."""
-        read = (one.queues for one in self.masters if not isinstance(one.queues, Unseen))
+        """The queues that were read, keyed like `Diagnosis.place`."""
+        read = (master.queues for master in self.masters if not isinstance(master.queues, Unseen))
         return {queue.name: queue for queues in read for queue in queues}
 
     def workers_of(self, queue: QueueSamples) -> Sequence[Client]:
         """Return the connections of a queue's workers, on the master that has the most."""
-        return max((one.workers_of(queue.queue) for one in self.masters), key=len, default=())
+        return max((master.workers_of(queue.queue) for master in self.masters), key=len, default=())
 
     def sees_workers(self, queue: QueueSamples) -> bool:
         """Return whether `workers_of` has all workers of a queue."""
@@ -65,45 +65,48 @@ class Round(Struct, frozen=True, dict=True):
 
     @cached_property
     def has_all_queues(self) -> bool:
-        """Whether a queue that is not among `queues` does not exist."""
+        """Whether `queues` is complete, so that a queue missing from it does not exist."""
         coverage = self.diagnoses.coverage
-        is_read = all(not isinstance(one.queues, Unseen) for one in self.masters)
+        is_read = all(not isinstance(master.queues, Unseen) for master in self.masters)
         return bool(self.masters) and is_read and coverage is not None and coverage.is_complete
 
     @cached_property
     def _blind_spots(self) -> frozenset[str]:
         unseen = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
-        spots = {re.sub(r"\d[\d,.]*", "N", one.reason) for one in unseen}
-        if any(one.after.get("role") == "slave" for one in self.masters):
+        # Numbers are masked, so that the same reason compares equal across rounds.
+        spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unseen}
+        if any(master.after.get("role") == "slave" for master in self.masters):
             spots.add("a replica has no workers")
         return frozenset(spots)
 
     @cached_property
     def _is_stopped(self) -> bool:
-        return any(one.id in STOPS_WRITES for one in self.diagnoses.found)
+        return any(finding.id in STOPS_WRITES for finding in self.diagnoses.found)
 
     @cached_property
     def has_all_keys(self) -> bool:
         """Whether the consistency of every key was checked."""
-        return all(isinstance(one.check, KeyCheck) and not one.check.gaps for one in self.masters)
+        return all(
+            isinstance(master.check, KeyCheck) and not master.check.gaps for master in self.masters
+        )
 
     def blind_spots(self, finding: Diagnosis) -> frozenset[str]:
-        """Return what in this round could hide a finding."""
+        """Return the reasons why this round could have missed a finding."""
         spots = set(self._blind_spots)
         if not finding.id.startswith("archive"):
-            spots = {one for one in spots if not one.startswith("the archive")}
+            spots = {spot for spot in spots if not spot.startswith("the archive")}
         if not self.masters:
             spots.add("no server was sampled")
         return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
 
     def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
-        """Return the blind spots that evidently do not hide a finding which this round has."""
-        # The next sample has other keys, whereas the first jobs of a state stay the same.
+        """Return this round's blind spots that do not matter, since it detected the finding."""
+        # Key sampling is the exception: the next sample has other keys, and may miss it.
         return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
 
     def _spots_of_queue(self, finding: Diagnosis) -> set[str]:
         spots = set()
-        # Doctor reports such a cause in place of its symptoms.
+        # While writes are refused, doctor reports only that, and not its symptoms in queues.
         if self._is_stopped:
             spots.add("writes are refused")
         if (finding.kind or finding.id in NEED_ALL_KEYS) and not self.has_all_keys:
@@ -124,14 +127,14 @@ class Round(Struct, frozen=True, dict=True):
         return longest >= LONG_LIST and not self.has_all_keys
 
     def rules_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
-        """Return whether a finding that this round lacks is over, rather than out of sight.
+        """Return whether a finding's absence from this round means that it has ended.
 
         Args:
-            finding: As it was last seen.
-            known_spots: The blind spots of that round, which evidently do not hide it.
+            finding: The finding as it was last detected.
+            known_spots: The blind spots despite which it was detected then.
         """
         if finding.id == UNREACHABLE:
             return True
-        if not finding.node and any(one.check == finding.id for one in self.diagnoses.passed):
+        if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True
         return self.blind_spots(finding) <= known_spots

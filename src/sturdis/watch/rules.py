@@ -1,6 +1,6 @@
-"""Finds where a queue departs from its own history, and makes one finding of each incident.
+"""Detects where a queue departs from its own history, and merges findings that share a cause.
 
-A finding of this module lasts until its cure is seen, or until it lapses for its age.
+A finding of this module stays open until recovery is observed, or until it expires with age.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -32,23 +32,23 @@ SCHEDULER_GONE, PRODUCER_STOPPED = "schedulers.gone", "producer.stopped"
 SYMPTOMS_OF_CRASHES = ids_with(Trait.CRASH_SYMPTOM)
 
 LAPSE_SECONDS = 7 * DAY
-"""Time after which a scheduler or producer that stays away is taken to be gone on purpose."""
+"""Time after which a missing scheduler or producer is assumed to be removed on purpose."""
 
 MANY_SCHEDULERS = 5
-"""Schedulers with one job name that are taken to be one for each customer, who come and go."""
+"""This many schedulers with one job name are assumed to be per customer, and may come and go."""
 
 OVERLONG_SECONDS = 1800
-"""Age from which an overlong job is told although it makes no other job late."""
+"""Run time after which a long-running job is reported even if it delays no other job."""
 
 TOTAL_FAILURE = 20
-"""Failures in a row from which no job of a queue succeeds."""
+"""The number of consecutive failures from which "every job fails" is reported."""
 
-SHOWN = 3
+MAX_NAMES_SHOWN = 3
 
 
 @dataclass
 class Case:
-    """One queue after a round. The rules update its `record`, and add to `lapsed` and `events`."""
+    """The rules' input for one queue. They update `record`, and add to `lapsed` and `events`."""
 
     queue: QueueSamples
     record: Record
@@ -57,15 +57,15 @@ class Case:
     every: float
     commands: Commands
     told: Mapping[str, Diagnosis]
-    """Its findings that were told and are not over, by id."""
+    """The queue's open findings that have been notified, by id."""
     is_server_stopped: bool = False
     lapsed: set[str] = field(default_factory=set)
     events: list[Diagnosis] = field(default_factory=list)
 
 
-def judge(case: Case, of_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
+def judge(case: Case, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the findings of a queue: those of `doctor` and of its history, one for each cause."""
-    findings = [finding for finding in of_doctor if _is_news(finding, case)]
+    findings = [finding for finding in from_doctor if _is_relevant(finding, case)]
     findings = _with_failures(findings, case)
     findings = _with_lateness(findings, case)
     findings = _with_absent(findings, case)
@@ -75,11 +75,11 @@ def judge(case: Case, of_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
     return [finding.about(case.queue.queue) for finding in findings]
 
 
-def _is_news(finding: Diagnosis, case: Case) -> bool:
-    """Return False for a finding of `doctor` that the queue's history shows to be none."""
+def _is_relevant(finding: Diagnosis, case: Case) -> bool:
+    """Return False for a finding of `doctor` that the queue's history shows to be harmless."""
     lives = case.record.lives
     if finding.id == "jobs.failed":
-        return False  # `_any_failure` knows more
+        return False  # `_any_failure` reports this from the events instead
     history, watched = case.queue.history, case.now - case.record.watched_since
     is_open = finding.id in case.told
     if history and not is_open and is_past(finding.id, history, watched, case.every):
@@ -93,7 +93,8 @@ def _is_news(finding: Diagnosis, case: Case) -> bool:
     if finding.id == "jobs.overlong" and finding.id not in case.told:
         accepted = case.queue.expected.accepted_wait or shortest_late_wait(case.every)
         return case.activity.wait > accepted or case.now - (finding.since or 0) >= OVERLONG_SECONDS
-    if lives.last_loop and lives.looping_since is None:  # it has left traces
+    # ignore the traces of a crash loop that has ended
+    if lives.last_loop and lives.looping_since is None:
         last_signs = {
             "jobs.stalling": lives.last_abandoned,
             "jobs.aborted": case.record.total.last_failed,
@@ -108,7 +109,7 @@ def _all_runs(record: Record) -> list[Runs]:
 
 
 def _lapse_failures(case: Case) -> None:
-    """Give up on the failing jobs that no longer run."""
+    """End the failure periods of jobs that have not run for a long time."""
     for runs in _all_runs(case.record):
         if runs.failing and case.now - runs.last_run > max(DAY, FEW * runs.failure_interval):
             runs.excuse()
@@ -116,19 +117,19 @@ def _lapse_failures(case: Case) -> None:
 
 
 def _with_failures(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
-    """Add the job names that fail, unless `doctor` says as much of the whole queue."""
+    """Add a finding for failing job names, unless `doctor` reports it for the whole queue."""
     _lapse_failures(case)
     record, specific = case.record, _name_failing(case)
     findings = [_since_last_outage(finding, record.total) for finding in findings]
     if record.missed_failures and not any(runs.failing for runs in _all_runs(record)):
-        record.last_name_failing = case.now  # `_missed_failures` tells them as over
+        record.last_name_failing = case.now  # `_missed_failures` reports them as past
     general = {finding.id for finding in findings} & expected.EXPLAINS_A_FAILURE
-    is_told = not expected.EXPLAINS_A_FAILURE.isdisjoint(case.told)
-    if is_told:
+    is_notified = not expected.EXPLAINS_A_FAILURE.isdisjoint(case.told)
+    if is_notified:
         record.untold_failures = 0
     if specific and NAME_FAILING not in case.told:
         others_complete = (record.total.last_completed or 0) > (specific.since or 0)
-        if is_told or general - {"jobs.failing"} or (general and not others_complete):
+        if is_notified or general - {"jobs.failing"} or (general and not others_complete):
             # After an outage, a rare job is not still failing just because it has not run since.
             for runs in _all_runs(record):
                 runs.excuse()
@@ -155,23 +156,23 @@ def _since_last_outage(finding: Diagnosis, total: Runs) -> Diagnosis:
 
 
 def _missed_failures(findings: Sequence[Diagnosis], case: Case) -> Iterator[Diagnosis]:
-    """Yield an event for what failed while `watch` was away, unless a finding tells it."""
+    """Yield an event for failures while `watch` was not running, unless a finding covers them."""
     missed = case.record.missed_failures
     for finding_id in ABOUT_FAILURES & case.told.keys():
-        told_names = case.told[finding_id].job_names
-        for name in (*told_names, ALL_NAMES) if told_names else [*missed]:
+        notified_names = case.told[finding_id].job_names
+        for name in (*notified_names, ALL_NAMES) if notified_names else [*missed]:
             missed.pop(name, None)
     if any(finding.id in ABOUT_FAILURES and finding.id not in case.told for finding in findings):
-        return  # the next round shows whether that is told
+        return  # wait to see whether that finding gets notified
     case.record.missed_failures = {}
-    left = {name: failing.failed - failing.retried for name, failing in missed.items()}
-    in_all = left.pop(ALL_NAMES, 0)
-    names = [name for name, jobs in left.items() if jobs > 0]
-    in_names = sum(left[name] for name in names)
+    unretried = {name: failing.failed - failing.retried for name, failing in missed.items()}
+    in_all = unretried.pop(ALL_NAMES, 0)
+    names = [name for name, jobs in unretried.items() if jobs > 0]
+    in_names = sum(unretried[name] for name in names)
     if (failed := max(in_all, in_names)) <= 0:
         return
-    job_names = _exact(names, case.record) if failed == in_names else ()
-    which = f" (named {listed([*map(printable, job_names)], SHOWN)})" if job_names else ""
+    job_names = _selectable_names(names, case.record) if failed == in_names else ()
+    which = f" (named {listed([*map(printable, job_names)], MAX_NAMES_SHOWN)})" if job_names else ""
     kept = counted(case.queue.after.counts.get("failed", 0), "failed job")
     yield Diagnosis(
         NAME_FAILING,
@@ -186,8 +187,8 @@ def _missed_failures(findings: Sequence[Diagnosis], case: Case) -> Iterator[Diag
     ).about(case.queue.queue)
 
 
-def _exact(names: Collection[str], record: Record) -> tuple[str, ...]:
-    """Return the names if `--name` selects the jobs of each; otherwise none."""
+def _selectable_names(names: Collection[str], record: Record) -> tuple[str, ...]:
+    """Return the job names if `--name` can select all of them exactly; otherwise none."""
     is_exact = all(
         name in record.names and name != UNNAMED and "*" not in name and not name.endswith("…")
         for name in names
@@ -223,14 +224,14 @@ def _name_failing(case: Case) -> Diagnosis | None:
     is_total = total.failed_in_a_row >= TOTAL_FAILURE and (len(subjects) > 1 or not scheduled)
     if is_total or len(subjects) > 1:
         what = "every job fails" if is_total else "the jobs of several names fail"
-    job_names = _exact(names, record) if "its jobs" not in subjects else ()
+    job_names = _selectable_names(names, record) if "its jobs" not in subjects else ()
     newest_first = sorted(subjects, key=lambda subject: -(subjects[subject].failing_since or 0))
     evidence = [f"{subject}: {_failures(subjects[subject])}" for subject in newest_first]
     return Diagnosis(
         NAME_FAILING,
         Severity.CRITICAL if is_total else Severity.SERIOUS,
         what,
-        f"{queue.name}: {listed(evidence, SHOWN)}",
+        f"{queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
         "They have used up their attempts, and are not processed again by themselves.",
         _failure_advice(case, job_names),
         since=min(runs.failing.since for runs in subjects.values() if runs.failing),
@@ -249,16 +250,16 @@ def _fail_under_no_name(record: Record) -> bool:
 
 def _failures(runs: Runs) -> str:
     failed, completed = (runs.failing.failed, runs.failing.completed) if runs.failing else (0, 0)
-    now = (
+    recent = (
         f"{failed:,} of the last {failed + completed:,} failed"
         if completed
         else f"the last {failed:,} failed"
     )
     if not runs.usual_runs:
-        return now
+        return recent
     if not runs.usual_failures:
-        return f"{now} (before, none did)"
-    return f"{now} (usually {100 * runs.failure_share:.2g} %)"
+        return f"{recent} (before, none did)"
+    return f"{recent} (usually {100 * runs.failure_share:.2g} %)"
 
 
 def _any_failure(case: Case) -> Iterator[Diagnosis]:
@@ -278,7 +279,7 @@ def _any_failure(case: Case) -> Iterator[Diagnosis]:
 
 
 def _with_lateness(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
-    """Add that jobs wait far longer than usual, or give `doctor`'s backlog its cause."""
+    """Add a finding if jobs wait far longer than usual, or add the cause to `doctor`'s own."""
     backlog, accepted = case.record.waits.backlog, case.queue.expected.accepted_wait
     others = [finding for finding in findings if finding.id != "queue.backlog"]
     if backlog is None:
@@ -296,8 +297,8 @@ def _with_lateness(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
         return findings
     if has_backlog and not (_slow_jobs(case.record) or _is_burst(case)):
         return [
-            replace(one, severity=Severity.SERIOUS) if one.id == late.id else one
-            for one in findings
+            replace(finding, severity=Severity.SERIOUS) if finding.id == late.id else finding
+            for finding in findings
         ]
     return [*others, late]
 
@@ -308,7 +309,10 @@ def _slow_jobs(record: Record) -> list[str]:
     for name, runs in record.names.items():
         if (duration := runs.slow_duration) and runs.last_run >= began:
             jobs = "jobs" if name in (UNNAMED, OTHER_NAMES) else f"jobs named {printable(name)}"
-            slow.append(f"{jobs} take {_span(duration)} instead of {_span(runs.duration)}")
+            slow.append(
+                f"{jobs} take {_format_duration(duration)} instead of "
+                f"{_format_duration(runs.duration)}"
+            )
     return slow
 
 
@@ -320,21 +324,21 @@ def _is_burst(case: Case) -> bool:
 def _late(case: Case, began: float) -> Diagnosis:
     queue, waits = case.queue, case.record.waits
     wait = lasting(case.activity.wait)
-    seen = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the next for {wait}"
+    evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the next for {wait}"
     if waits.usual is not None:
-        seen += f" (usually {_span(waits.usual)})"
+        evidence += f" (usually {_format_duration(waits.usual)})"
     what, do = "jobs wait far longer than usual", "run more workers, or raise their concurrency"
     why = possible(
         ("more jobs arrive", "fewer workers run", "a limit of the queue holds jobs back")
     )
     if _is_burst(case):
         what = "a burst of jobs holds up the others"
-        seen += f"; {waits.burst:,} jobs were added within {lasting(case.every)}"
+        evidence += f"; {waits.burst:,} jobs were added within {lasting(case.every)}"
         why = "Jobs are fetched in the order in which they came, so newer ones wait for the burst."
         do = f"{do}; give bulk jobs their own queue, or a priority, so that the others go first"
     elif slow := _slow_jobs(case.record):
         what = "jobs take longer than usual, and others wait for them"
-        seen += f"; {listed(slow, SHOWN)}"
+        evidence += f"; {listed(slow, MAX_NAMES_SHOWN)}"
         why = possible(
             ("a service that they call has become slow", "a deployment made them slower")
         )
@@ -342,32 +346,37 @@ def _late(case: Case, began: float) -> Diagnosis:
     do += f"\n{queue_task(case.commands, 'show', queue.queue)}    shows whether the backlog shrinks"
     if queue.expected.max_wait is None:
         do += f"\n{expected.wait_hint(queue.queue, case.activity.wait)}"
-    return Diagnosis("queue.backlog", Severity.SERIOUS, what, seen, why, do, since=began)
+    return Diagnosis("queue.backlog", Severity.SERIOUS, what, evidence, why, do, since=began)
 
 
-def _span(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
 
 
 def _last_completed(case: Case, name: str) -> float:
-    """Return when a job of a name was last seen to complete; 0: never."""
+    """Return when a job with this name last completed; 0 if that was never observed."""
     if name == ANY_NAME:
         return case.record.total.last_completed or 0
     return case.record.last_completed.get(without_ids(name), 0)
 
 
 def _with_absent(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
-    """Add the jobs that have not run as expected. `doctor` may know of a longer silence."""
+    """Add a finding for each job that missed its `runsEvery` expectation.
+
+    `doctor`'s own finding is preferred, since it may reach further back.
+    """
     record = case.record
-    of_doctor = {finding.subjects: finding for finding in findings if finding.id == "jobs.absent"}
+    from_doctor = {finding.subjects: finding for finding in findings if finding.id == "jobs.absent"}
     findings = [finding for finding in findings if finding.id != "jobs.absent"]
-    told = case.told["jobs.absent"].subjects if "jobs.absent" in case.told else ()
+    notified_subjects = case.told["jobs.absent"].subjects if "jobs.absent" in case.told else ()
     job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
     for name, span in case.queue.expected.runs_every.items():
         subject = expected.job_named(name)
-        blind_until = 0 if subject in told else max(case.record.since, case.record.last_gap)
+        blind_until = (
+            0 if subject in notified_subjects else max(case.record.since, case.record.last_gap)
+        )
         last = max(_last_completed(case, name), blind_until)
-        finding = of_doctor.get((subject,))
+        finding = from_doctor.get((subject,))
         if finding is None and case.now - last > span:
             last = max(last, record.since)
             finding = expected.no_run(case.queue, name, case.now - last, last + span, case.commands)
@@ -384,7 +393,7 @@ def _scheduler_gone(case: Case) -> Iterator[Diagnosis]:
         if case.now - schedule.last_seen > LAPSE_SECONDS:
             case.lapsed.add(SCHEDULER_GONE)
             del schedules[member]
-        elif _may_go(schedule, [*schedules.values()], case.every):
+        elif _is_expected_removal(schedule, [*schedules.values()], case.every):
             del schedules[member]
         else:
             gone.append(schedule)
@@ -397,8 +406,8 @@ def _scheduler_gone(case: Case) -> Iterator[Diagnosis]:
         SCHEDULER_GONE,
         Severity.SERIOUS,
         "a scheduler is gone" if len(gone) == 1 else "schedulers are gone",
-        f"{case.queue.name}: {listed([schedule.title for schedule in gone], SHOWN)}, last seen "
-        f"{lasting(case.now - last_seen)} ago",
+        f"{case.queue.name}: {listed([schedule.title for schedule in gone], MAX_NAMES_SHOWN)}, "
+        f"last seen {lasting(case.now - last_seen)} ago",
         "Its jobs no longer run. "
         + possible(
             ("the application removed it", "the server lost it, and nothing added it again")
@@ -410,7 +419,7 @@ def _scheduler_gone(case: Case) -> Iterator[Diagnosis]:
     )
 
 
-def _may_go(gone: Schedule, schedules: Sequence[Schedule], every: float) -> bool:
+def _is_expected_removal(gone: Schedule, schedules: Sequence[Schedule], every: float) -> bool:
     """Return whether a scheduler had ended, was short-lived or one of many, or was replaced."""
     has_ended = gone.is_finite or gone.next_run < gone.last_seen - HOUR
     alike = [other for other in schedules if other.job_name == gone.job_name and not other.is_gone]
@@ -446,7 +455,9 @@ def _producer_stopped(case: Case) -> Iterator[Diagnosis]:
         if is_young or is_unwatched or is_settling or case.queue.expected.runs_every:
             return
     span = arrivals.last - arrivals.first
-    usual = f"in the {lasting(span)} before, one came every {_span(span / arrivals.jobs)}"
+    usual = (
+        f"in the {lasting(span)} before, one came every {_format_duration(span / arrivals.jobs)}"
+    )
     hint = expected.option(case.queue.queue, "runsEvery=4d")
     yield Diagnosis(
         PRODUCER_STOPPED,
@@ -466,12 +477,18 @@ def _producer_stopped(case: Case) -> Iterator[Diagnosis]:
 
 
 def _with_crashes(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
-    """Put a crash loop in the place of its symptoms. Those that were told stay as they are."""
+    """Replace the symptoms of a crash loop with one finding. Notified symptoms stay open."""
     record, lives = case.record, case.record.lives
     others = [finding for finding in findings if finding.id not in SYMPTOMS_OF_CRASHES]
-    told = [finding for name, finding in case.told.items() if name in SYMPTOMS_OF_CRASHES]
+    notified_symptoms = [
+        finding for name, finding in case.told.items() if name in SYMPTOMS_OF_CRASHES
+    ]
     if lives.looping_since is None:
-        return [*others, *told] if lives.may_be_looping(case.now, case.every) else findings
+        return (
+            [*others, *notified_symptoms]
+            if lives.may_be_looping(case.now, case.every)
+            else findings
+        )
     for runs in _all_runs(record):
         runs.excuse()
     record.untold_failures, record.last_name_failing = 0, case.now
@@ -492,4 +509,4 @@ def _with_crashes(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
         do,
         since=lives.looping_since,
     )
-    return [crashing, *others, *told]
+    return [crashing, *others, *notified_symptoms]

@@ -1,4 +1,4 @@
-"""`sturdis watch`: examine a target in rounds, and tell what has changed."""
+"""`sturdis watch`: examine a target in rounds, and notify of what has changed."""
 
 import gc
 import threading
@@ -44,18 +44,18 @@ from sturdis.watch.rounds import UNREACHABLE, Round
 from sturdis.watch.state import State, StateFolder, default_folder
 
 EVERY, EVERY_IF_BILLED = 60.0, 900.0
-"""Seconds between rounds; some providers bill each command."""
+"""Default seconds between rounds, and the default for providers that bill each command."""
 
 EVENTS_KEPT = 100
 
 SAME_LOSS_ROUNDS = 10
-"""Rounds after an event within which the archiver's report of a loss counts as the same news."""
+"""For this many rounds after a loss event, the archiver's report of it is not sent as well."""
 
 FULL_CHECK_PAUSE, FUTILE_CHECK_PAUSE = 30, 360
-"""Fewest rounds after a check of all keys until the next, and the same if it ran out of time."""
+"""Minimum rounds between checks of all keys: after a complete one, and after a timeout."""
 
 ARCHIVE_SECONDS = 600
-"""Age up to which the view of the archive is kept, unless there is news."""
+"""How long the archive's summary is cached. Any notice refreshes it."""
 
 
 @dataclass(frozen=True)
@@ -67,15 +67,15 @@ class Settings:
     notify: Sequence[str] = field(default=(), repr=False)
     heartbeat: str | None = field(default=None, repr=False)
     state: Path | None = None
-    """None: a folder for the target among the user's state."""
+    """The state folder; None uses one for this target in the user's state directory."""
     archive: str | None = None
-    """None: that of the running `up`, if it has one."""
+    """The backup's store; None uses that of the running `up`, if it has one."""
     ignore: Sequence[str] = ()
     repeat: float = 4 * 3600.0
-    """Seconds after which a critical finding is told again."""
+    """Seconds between reminders of a critical finding."""
     error_texts: bool = False
     name: str = ""
-    """What the state and the JSON call the target; empty: its address."""
+    """The target's name in the state and in JSON; if empty, its address."""
     deployment: Deployment = field(default_factory=Deployment)
     expect: Sequence[str] = ()
     """What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects."""
@@ -95,34 +95,34 @@ class Settings:
 
 
 class View(Struct, frozen=True):
-    """What is known after a round. It never changes, so any thread may read it."""
+    """The watcher's results after a round. It is immutable, so any thread may read it."""
 
     target: str
     every: float
     at: float | None = None
-    """The end of the round; None: the first has not ended."""
+    """When the round ended; None until the first one has."""
     findings: Sequence[Diagnosis] = ()
-    """Those that were told and are not over, and those of this round; the worst first."""
+    """The open findings, worst first: this round's, and notified ones not yet resolved."""
     unconfirmed: frozenset[Diagnosis] = frozenset()
-    """Those of `findings` that this round has not seen."""
+    """The open findings that this round did not detect."""
     unseen: Sequence[str] = ()
     queues: Mapping[str, Figures] = {}
-    """Empty while the server is out of reach."""
+    """The metrics of each queue; empty while the server is unreachable."""
     counts: Mapping[str, Mapping[str, int]] = {}
     """The jobs of each queue by state."""
     snapshots: Sequence[QueueSnapshot] = ()
     memory: Memory | None = None
     archive: ArchiveView | None = None
     commands: int = 0
-    """How many the round sent to the server."""
+    """The number of Redis commands that the round sent."""
     told: Sequence[Notice] = ()
-    """The news of the round."""
+    """The notices that this round queued for delivery."""
     is_delivered: bool = True
     coverage: Coverage | None = None
-    """How much the search for queues has seen; None: there was none."""
+    """How complete the search for queues was; None if none ran."""
     gauges: Gauges = Gauges()
     activity: Mapping[str, QueueActivity] = {}
-    """What became of the jobs of each queue."""
+    """The job statistics of each queue."""
     deployment: Deployment = Deployment()
     silenced_until: float | None = None
     is_heartbeat_lost: bool = False
@@ -136,7 +136,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         target: As for `doctor`.
         spec: As for `doctor`.
         settings: The options.
-        warn: Is told when a delivery or the state folder fails; the watch goes on.
+        warn: Called with a warning when delivering or saving fails. Watching continues.
 
     Raises:
         UsageError: An address or a URL is invalid.
@@ -190,7 +190,7 @@ class Watcher(AbstractContextManager["Watcher"]):
     @property
     def _archive(self) -> Advice | None:
         store = self._settings.archive or self._target.archive
-        return self._target.advice(_from_anywhere(store)) if store else None
+        return self._target.advice(_absolute_store(store)) if store else None
 
     def __exit__(self, *_error: object) -> None:
         self._close()
@@ -200,47 +200,50 @@ class Watcher(AbstractContextManager["Watcher"]):
         while not stop.is_set():
             end = time.monotonic() + self._every
             done(self.round())
-            # A call of a URL leaves its TLS context in a cycle; the command seldom collects.
+            # Each HTTPS request leaves its TLS context in a reference cycle, and the CLI runs the
+            # garbage collector rarely.
             gc.collect(1)
             self._observer.wait(stop, end)
 
     def round(self) -> View:
-        """Examine the target once, and deliver the news with whatever is still undelivered.
+        """Examine the target once, and deliver the new notices and any that are still queued.
 
         Raises:
             SturdisError: In the first round, if the options or the spec are invalid.
         """
-        sent, state = BoundedSocket.replies, self._state
-        seen = self._examine()
-        figures, memory = figures_of(seen, state.baseline), memory_of(seen)
-        happened, notices = self._judge(seen)
-        self._plan_full_check(seen)
-        told = self._dispatcher.enqueue(notices, seen)
+        replies_before, state = BoundedSocket.replies, self._state
+        round_ = self._examine()
+        figures, memory = figures_of(round_, state.baseline), memory_of(round_)
+        all_events, notices = self._judge(round_)
+        self._plan_full_check(round_)
+        queued = self._dispatcher.enqueue(notices, round_)
         try:
-            self.history.record(seen.at, figures, memory, [*dict.fromkeys((*happened, *notices))])
+            self.history.record(
+                round_.at, figures, memory, [*dict.fromkeys((*all_events, *notices))]
+            )
         except OutputError as error:
             self._warn(f"{error.what}: {error.why}")
         is_delivered = self._dispatcher.deliver()
-        shown = [one for one in state.findings.values() if one.is_open]
-        shown.sort(key=lambda one: -urgency(one.finding))
+        open_findings = [entry for entry in state.findings.values() if entry.is_open]
+        open_findings.sort(key=lambda entry: -urgency(entry.finding))
         self.view = View(
             state.target,
             self._every,
-            seen.at,
-            findings=[one.finding for one in shown],
-            unconfirmed=frozenset(one.finding for one in shown if not one.held),
-            unseen=[one.reason for one in accept(seen.diagnoses, self._rules).unseen],
+            round_.at,
+            findings=[entry.finding for entry in open_findings],
+            unconfirmed=frozenset(entry.finding for entry in open_findings if not entry.held),
+            unseen=[unseen.reason for unseen in accept(round_.diagnoses, self._rules).unseen],
             queues=figures,
-            counts={name: one.after.counts for name, one in seen.queues.items()},
-            snapshots=[one.after for one in seen.queues.values()],
+            counts={name: queue.after.counts for name, queue in round_.queues.items()},
+            snapshots=[queue.after for queue in round_.queues.values()],
             memory=memory,
-            archive=self._archive_view(seen.at, has_news=bool(notices)),
-            commands=BoundedSocket.replies - sent,
-            told=told,
+            archive=self._archive_view(round_.at, has_news=bool(notices)),
+            commands=BoundedSocket.replies - replies_before,
+            told=queued,
             is_delivered=is_delivered,
-            coverage=seen.diagnoses.coverage,
-            gauges=gauges_of(seen),
-            activity=seen.activity,
+            coverage=round_.diagnoses.coverage,
+            gauges=gauges_of(round_),
+            activity=round_.activity,
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
         )
@@ -256,7 +259,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         )
         try:
             with self._routine.round(is_survey=is_survey) as masters:
-                found = doctor(
+                diagnoses = doctor(
                     self._target.request, self._spec, store=settings.archive, expect=settings.expect
                 )
         except SturdisError as error:
@@ -264,61 +267,67 @@ class Watcher(AbstractContextManager["Watcher"]):
                 raise
             unseen = Unseen("nothing could be checked without the server")
             finding = _unreachable(error, has_answered=bool(self._state.baseline.nodes))
-            lost = Diagnoses(self._target.name, [finding], [unseen])
-            return Round(began, time.time(), lost)
+            unreachable = Diagnoses(self._target.name, [finding], [unseen])
+            return Round(began, time.time(), unreachable)
         self._target = self._target.with_user()
         return self._observer.judge(
-            Round(began, time.time(), found, masters), self._target.commands
+            Round(began, time.time(), diagnoses, masters), self._target.commands
         )
 
-    def _judge(self, seen: Round) -> tuple[list[Notice], list[Notice]]:
-        """Advance the state by a round; return its events, and all that is to be told."""
+    def _judge(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
+        """Update the state with a round. Return all of its events, and the notices to send."""
         state = self._state
-        emptied = events.emptied(state.baseline, seen)
-        state.baseline, compared = events.compare(state.baseline, seen, self._target.commands)
-        emptied.update(str(queue) for one in compared for queue in one.lost)
-        compared = [one for one in compared if not self._is_accepted(one.finding)]
-        found = [one.finding for one in compared]
+        emptied = events.emptied(state.baseline, round_)
+        state.baseline, changes = events.compare(state.baseline, round_, self._target.commands)
+        emptied.update(str(queue) for change in changes for queue in change.lost)
+        changes = [change for change in changes if not self._is_accepted(change.finding)]
+        findings = [change.finding for change in changes]
         if self._archive:
             with in_advice(self._target.key_files):
-                found = backup.with_undo(
-                    compared, self._archive, self._target.key_files, seen.diagnoses.found
+                findings = backup.with_undo(
+                    changes, self._archive, self._target.key_files, round_.diagnoses.found
                 )
-        happened, notices = [], []
-        for event, one in zip(found, compared, strict=True):
-            notice = events.worth_telling(event, seen.at, state.events, one.jobs)
-            happened.append(notice or Notice("event", seen.at, event))
+        all_events, notices = [], []
+        for event, change in zip(findings, changes, strict=True):
+            notice = events.worth_telling(event, round_.at, state.events, change.jobs)
+            all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
-        has_told_flush = any(one.finding.id == events.FLUSHED for one in state.events)
+        has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
         commands = self._target.commands
-        missed = sight.compare(state.sight, seen, commands, has_store=bool(self._archive))
-        state.sight = missed.sight
+        visibility = sight.compare(state.sight, round_, commands, has_store=bool(self._archive))
+        state.sight = visibility.sight
         current = [
-            one
-            for one in (*seen.diagnoses.found, *missed.findings, *self._dispatcher.findings())
-            if not self._is_accepted(one) and not (one.id == "keys.flushed" and has_told_flush)
+            issue
+            for issue in (
+                *round_.diagnoses.found,
+                *visibility.findings,
+                *self._dispatcher.findings(),
+            )
+            if not self._is_accepted(issue) and not (issue.id == "keys.flushed" and has_sent_flush)
         ]
-        state.findings, news = tracking.advance(
-            {key: one for key, one in state.findings.items() if not self._is_accepted(one.finding)},
-            replace(seen, lapsed=seen.lapsed | missed.lapsed),
+        state.findings, updates = tracking.advance(
+            {key: old for key, old in state.findings.items() if not self._is_accepted(old.finding)},
+            replace(round_, lapsed=round_.lapsed | visibility.lapsed),
             current,
             self._settings.repeat,
             emptied,
             commands=commands,
         )
-        lately = SAME_LOSS_ROUNDS * max(self._every, seen.at - seen.began)
-        news = [one for one in news if not events.is_known(one, state.events, lately)]
-        return happened, notices + news
+        window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
+        updates = [
+            update for update in updates if not events.is_known(update, state.events, window)
+        ]
+        return all_events, notices + updates
 
-    def _plan_full_check(self, seen: Round) -> None:
+    def _plan_full_check(self, round_: Round) -> None:
         """Have the next round check all keys if a finding cannot end otherwise."""
         state = self._state
         state.full_check_in = max(0, state.full_check_in - 1)
         if state.checks_all_keys:
-            state.full_check_in = FULL_CHECK_PAUSE if seen.has_all_keys else FUTILE_CHECK_PAUSE
+            state.full_check_in = FULL_CHECK_PAUSE if round_.has_all_keys else FUTILE_CHECK_PAUSE
         is_awaited = any(
-            tracking.awaits_full_check(entry, seen) for entry in state.findings.values()
+            tracking.awaits_full_check(entry, round_) for entry in state.findings.values()
         )
         state.checks_all_keys = is_awaited and not state.full_check_in
         self._routine.checks_all_keys = state.checks_all_keys
@@ -327,29 +336,30 @@ class Watcher(AbstractContextManager["Watcher"]):
         return self._rules.accept(finding.ids, finding.queue, finding.prefix)
 
     def _archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
-        known = self.view.archive
-        if not self._archive or (known and not has_news and now - known.at < ARCHIVE_SECONDS):
-            return known
+        cached = self.view.archive
+        if not self._archive or (cached and not has_news and now - cached.at < ARCHIVE_SECONDS):
+            return cached
         return backup.view(self._archive, self._target.key_files, now)
 
 
 @dataclass(frozen=True)
 class Target:
-    """A server as `watch` knows it."""
+    """The watched server, with the settings that come from its spec or its `up`."""
 
     request: TargetRequest | ClusterRequest
     name: str
     commands: Commands
     ignore: Sequence[str]
-    """What its spec accepts."""
+    """The ignore rules of its spec."""
     archive: str = ""
+    """The backup store of its `up`; empty if there is none."""
     key_files: Sequence[str] = ()
-    """Both are those of its `up`."""
+    """The files with the encryption keys of that store."""
     is_billed: bool = False
     unconfirmed: ResolvedTarget | None = None
     """Set until a login has shown whether the word before the @ is a user or a password."""
     expect: Sequence[str] = ()
-    """What its spec expects."""
+    """The expectations of its spec."""
 
     def with_user(self) -> "Target":
         """Return the target with its user in the commands; unchanged if the login fails."""
@@ -360,12 +370,12 @@ class Target:
         return self
 
     def advice(self, store: str) -> Advice:
-        """Return the commands for its archive."""
+        """Return the builder of suggested commands for its backup."""
         return Advice.with_commands(store, self.commands, self.name)
 
 
 def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target:
-    """Return a target that means the same server in every round, also after its `up` has ended."""
+    """Resolve a target once, so that every round reaches the same server even if `up` ends."""
     if isinstance(request, ClusterRequest):
         from sturdis.kubernetes.api import connect
         from sturdis.spec.load import load_spec
@@ -373,18 +383,18 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
         with connect(request, spec or load_spec()) as (cluster, wanted):
             name = f"{wanted.name} in namespace {wanted.namespace} of {cluster.name}"
             return Target(request, name, cluster.commands, wanted.ignore, expect=wanted.expect)
-    found = locate(request, reads_only=True)
-    up = found.running
-    if found.origin == FROM_UP and not (up and up.at.sentinels):
-        request = replace_fields(request, address=str(found.address))
+    located = locate(request, reads_only=True)
+    up = located.running
+    if located.origin == FROM_UP and not (up and up.at.sentinels):
+        request = replace_fields(request, address=str(located.address))
     spec = spec or (up.spec if up else Spec())
     archive, key_files = (up.archive, up.key_files) if up else ("", ())
-    name, is_billed = str(found.address), providers.bills_commands(found.address)
-    unconfirmed = found if found.address.lone_user else None
+    name, is_billed = str(located.address), providers.bills_commands(located.address)
+    unconfirmed = located if located.address.lone_user else None
     return Target(
         request,
         name,
-        found.commands,
+        located.commands,
         spec.ignore,
         archive,
         key_files,
@@ -394,8 +404,8 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     )
 
 
-def _from_anywhere(store: str) -> str:
-    """Return the address of a store for a command that is typed in another folder."""
+def _absolute_store(store: str) -> str:
+    """Make a store's path absolute, so that suggested commands work from any folder."""
     return store if "://" in store else str(Path(store).expanduser().absolute())
 
 
@@ -417,7 +427,9 @@ def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
 
 
 def send_test(settings: Settings, target: str) -> dict[str, str]:
-    """Send one message to each destination, and one heartbeat; return why each failed, or nothing.
+    """Send a test message to each destination, and a heartbeat.
+
+    Return each one's error by its name; an empty string means success.
 
     Raises:
         UsageError: `usage`: a URL is invalid.

@@ -1,4 +1,7 @@
-"""Apprise's services of the manual, without its others: docs/decisions/monitoring.md#memory."""
+"""Loads only the documented Apprise plugins, to save memory.
+
+See docs/decisions/monitoring.md#memory.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -20,7 +23,7 @@ PLUGINS = {
 
 
 def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
-    """Return what Apprise makes of a URL of `PLUGINS`; None: it is another, or is invalid."""
+    """Return the Apprise plugin for a URL; None if it is invalid or is not one of `PLUGINS`."""
     from apprise.exception import AppriseException
 
     if url.count("://") > 1:  # Apprise may take it for several URLs
@@ -35,5 +38,5 @@ def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
                 service: NotifyBase = plugin(**fields | {"asset": asset, "tag": set()})
                 return service if service.enabled else None
     except (AppriseException, AttributeError, ImportError, LookupError, TypeError, ValueError):
-        pass  # also after a release has moved a plugin: Apprise itself then decides
+        pass  # fall back to Apprise's own lookup, also if a release has moved a plugin
     return None

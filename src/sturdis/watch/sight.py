@@ -1,4 +1,4 @@
-"""Finds what earlier rounds could see, or saw connected to the server, and this round does not."""
+"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left."""
 
 from collections.abc import Iterator, Mapping
 
@@ -24,78 +24,82 @@ SUBJECTS = {
     "queues": "the queues",
     "queues.events": "the events of jobs",
 }
-"""By the id under which doctor says that it could not see them."""
+"""A description of each thing that doctor may fail to read, by its id."""
 
 CHECKS = "checks"
-"""Stands for all checks of the server that used to pass."""
+"""The id that groups all server checks which used to pass and can no longer be run."""
 
-HIDE_MUCH = STOPS_WRITES | {"clients", "quota"}
-"""Findings of a server that refuses commands. What they hide is no second incident."""
+REFUSING_COMMANDS = STOPS_WRITES | {"clients", "quota"}
+"""Findings of a server that refuses commands. The resulting blind spots are not reported."""
 
 REPLICA_LOST, ARCHIVER_LOST = "replica.lost", "archiver.lost"
 
 STEADY_ROUNDS = 3
-"""Rounds in a row after which a follower of the server is expected to stay."""
+"""Consecutive rounds after which a new replica or archiver is expected to stay connected."""
 
 MISSED_SECONDS = 86_400
-"""Time after which a follower is taken to have been removed on purpose."""
+"""Time after which a missing replica or archiver is assumed to be removed on purpose."""
 
 
 class Followers(Struct, frozen=True):
-    """The replicas or the archivers of a server."""
+    """How many replicas, or archivers, a server is expected to have."""
 
     expected: int = 0
     rounds_above: int = 0
-    """Rounds in a row that saw more."""
+    """Consecutive rounds in which more than `expected` were connected."""
     missed_since: float | None = None
 
 
 class Sight(Struct, frozen=True):
-    """What the rounds so far have seen."""
+    """What earlier rounds could read, and which replicas and archivers they found."""
 
     visible: frozenset[str] = frozenset()
     """The ids of the subjects that were seen and of the checks that passed, in any round."""
     lost: frozenset[str] = frozenset()
-    """The ids of the findings of the last round that reached the server."""
+    """The ids of this module's findings in the last round that reached the server."""
     followers: Mapping[str, Followers] = {}
 
 
 class Comparison(Struct, frozen=True):
-    """A round's sight beside that of the earlier ones."""
+    """The updated record of what is visible, and the findings on what no longer is."""
 
     sight: Sight
     findings: list[Diagnosis] = []
     lapsed: frozenset[tuple[str, str]] = frozenset()
-    """As in `Round`."""
+    """The id and queue of each finding that expired with age."""
 
 
-def compare(before: Sight, seen: Round, commands: Commands, *, has_store: bool) -> Comparison:
-    """Return what a round has lost sight of; `has_store`: doctor reads the backup itself."""
-    diagnoses = seen.diagnoses
+def compare(before: Sight, round_: Round, commands: Commands, *, has_store: bool) -> Comparison:
+    """Return findings for what earlier rounds could see and this one cannot.
+
+    `has_store` says whether a backup store is configured, which doctor then checks itself.
+    """
+    diagnoses = round_.diagnoses
     reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
     if UNREACHABLE in reported:
         return Comparison(before)
-    followers = _followers(before.followers, seen)
-    # A backup that was named is meant to be seen, also by a watcher that never has.
+    followers = _followers(before.followers, round_)
+    # A configured backup must be readable, even if this watcher has never read it.
     expected = before.visible | {"archive"} if has_store else before.visible
-    findings = [*_hidden(expected, seen, commands, reported)]
+    findings = [*_hidden(expected, round_, commands, reported)]
     # Doctor knows more about a replica under sentinels, and about a backup whose store it reads.
-    if not any(master.has_sentinels for master in seen.masters):
-        findings += _missed(REPLICA_LOST, followers, seen, commands)
+    if not any(master.has_sentinels for master in round_.masters):
+        findings += _missed(REPLICA_LOST, followers, round_, commands)
     if not has_store:
-        findings += _missed(ARCHIVER_LOST, followers, seen, commands)
+        findings += _missed(ARCHIVER_LOST, followers, round_, commands)
     if any(
-        cause.severity is Severity.CRITICAL and cause.id in HIDE_MUCH for cause in diagnoses.found
+        cause.severity is Severity.CRITICAL and cause.id in REFUSING_COMMANDS
+        for cause in diagnoses.found
     ):
         findings = [finding for finding in findings if finding.id in before.lost]
     visible = before.visible | {check.check for check in diagnoses.passed}
-    if seen.masters:
+    if round_.masters:
         unseen = (*diagnoses.unseen, *diagnoses.accepted_unseen)
         visible |= SUBJECTS.keys() - {name for reason in unseen for name in reason.ids}
     lapsed = frozenset(
         (name, "")
         for name, group in followers.items()
-        if group.missed_since and seen.at - group.missed_since > MISSED_SECONDS
+        if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS
     )
     followers |= {name: Followers() for name, _place in lapsed}
     findings = [finding for finding in findings if (finding.id, "") not in lapsed]
@@ -104,10 +108,10 @@ def compare(before: Sight, seen: Round, commands: Commands, *, has_store: bool) 
 
 
 def _hidden(
-    visible: frozenset[str], seen: Round, commands: Commands, reported: set[str]
+    visible: frozenset[str], round_: Round, commands: Commands, reported: set[str]
 ) -> Iterator[Diagnosis]:
     reasons: dict[str, str] = {}
-    for unseen in seen.diagnoses.unseen:
+    for unseen in round_.diagnoses.unseen:
         for name in visible.intersection(ids_of(unseen)) - reported:
             reasons.setdefault(name if name in SUBJECTS else CHECKS, unseen.reason)
     for name, reason in sorted(reasons.items()):
@@ -124,11 +128,11 @@ def _hidden(
         )
 
 
-def _connected(seen: Round) -> dict[str, int]:
-    """Return the followers of each kind; nothing unless the target is one master that was read."""
-    if len(seen.masters) != 1:
+def _connected(round_: Round) -> dict[str, int]:
+    """Count the connected replicas and archivers; empty unless exactly one master was read."""
+    if len(round_.masters) != 1:
         return {}
-    info = seen.masters[0].after
+    info = round_.masters[0].after
     if info.get("role") != "master" or "connected_slaves" not in info:
         return {}
     archivers = len(replies.archivers(info))
@@ -136,12 +140,12 @@ def _connected(seen: Round) -> dict[str, int]:
     return {REPLICA_LOST: replicas, ARCHIVER_LOST: min(archivers, 1)}
 
 
-def _followers(before: Mapping[str, Followers], seen: Round) -> dict[str, Followers]:
+def _followers(before: Mapping[str, Followers], round_: Round) -> dict[str, Followers]:
     after = dict(before)
-    for name, count in _connected(seen).items():
+    for name, count in _connected(round_).items():
         group = before.get(name, Followers())
         if count < group.expected:
-            after[name] = Followers(group.expected, missed_since=group.missed_since or seen.at)
+            after[name] = Followers(group.expected, missed_since=group.missed_since or round_.at)
         elif count > group.expected and group.rounds_above + 1 < STEADY_ROUNDS:
             after[name] = Followers(group.expected, group.rounds_above + 1)
         else:
@@ -150,13 +154,13 @@ def _followers(before: Mapping[str, Followers], seen: Round) -> dict[str, Follow
 
 
 def _missed(
-    name: str, followers: Mapping[str, Followers], seen: Round, commands: Commands
+    name: str, followers: Mapping[str, Followers], round_: Round, commands: Commands
 ) -> Iterator[Diagnosis]:
     group = followers.get(name, Followers())
     if group.missed_since is None:
         return
     if name == REPLICA_LOST:
-        connected = _connected(seen).get(name, "fewer")
+        connected = _connected(round_).get(name, "fewer")
         what = "a replica is gone"
         evidence = f"the server had {counted(group.expected, 'replica')}, and now has {connected}"
         why = "If the server fails now, there may be nothing to take its place."

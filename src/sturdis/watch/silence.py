@@ -1,4 +1,4 @@
-"""A time without messages: the file that asks for it, and what is told when it is over."""
+"""Silences: the file that suspends notifications, and the summary that is sent afterwards."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,7 +12,7 @@ from sturdis.watch.rules import NAME_FAILING
 from sturdis.watch.tracking import Tracked
 
 FILE = "silence.json"
-"""In the state folder. Another process writes it, so it is no part of the watcher's state."""
+"""The file in the state folder. It is apart from `state.json`, as another process writes it."""
 
 
 class _Silence(Struct):
@@ -26,11 +26,11 @@ def request(folder: Path, until: float) -> None:
     Raises:
         DataError: `data.not_writable`.
     """
-    beside = folder / f"{FILE}.new"
+    temporary = folder / f"{FILE}.new"
     try:
-        beside.write_bytes(formats.encode(_Silence(until)))
-        beside.chmod(0o644)  # the watcher may run as another user
-        beside.replace(folder / FILE)
+        temporary.write_bytes(formats.encode(_Silence(until)))
+        temporary.chmod(0o644)  # the watcher may run as another user
+        temporary.replace(folder / FILE)
     except OSError as error:
         raise DataError(
             "data.not_writable",
@@ -41,7 +41,7 @@ def request(folder: Path, until: float) -> None:
 
 
 def requested(folder: Path, now: float) -> float | None:
-    """Return the end of the current silence; None: there is none, or its file cannot be read."""
+    """Return when the current silence ends; None if there is none or its file is unreadable."""
     try:
         content = (folder / FILE).read_bytes()
         formats.require_readable(FILE, content)
@@ -54,7 +54,10 @@ def requested(folder: Path, now: float) -> float | None:
 def catch_up(
     withheld: Sequence[Notice], findings: Mapping[str, Tracked], at: float
 ) -> list[Notice]:
-    """Return what matters of the notices of a silence, and every problem that outlasts it."""
+    """Return the notices to send when a silence ends.
+
+    These are lost or failed jobs, the resolutions that still matter, and every open problem.
+    """
     notices = []
     is_new: dict[str, bool] = {}
     ends: dict[str, Notice] = {}

@@ -29,26 +29,26 @@ class State(Struct):
     findings: dict[str, Tracked] = {}
     baseline: Baseline = Baseline()
     events: list[Notice] = []
-    """The latest events, to tell a repetition from news."""
+    """The most recently notified events, used to limit repeats."""
     outbox: dict[str, list[Notice]] = {}
-    """What each destination has not accepted yet, by the digest of its URL."""
+    """The undelivered notices of each destination, by the hash of its URL."""
     sight: Sight = Sight()
     withheld: list[Notice] | None = None
-    """The notices of the current silence; None: there is no silence."""
+    """The notices held back by the current silence; None outside a silence."""
     incidents: dict[str, dict[str, str]] = {}
     """For each pager, by the digest of its URL: the keys of the incidents that may be open."""
     settled_rounds: int = 0
-    """Counts the first few rounds that read all queues."""
+    """The number of rounds that read all queues, capped at `dispatch.SETTLING_ROUNDS`."""
     heartbeat_failure: str = ""
     """Why the last call of the heartbeat failed."""
     checks_all_keys: bool = False
-    """Whether the next round checks all keys, which with `--once` is another process."""
+    """Whether the next round checks all keys. It is stored so that it works with `--once`."""
     full_check_in: int = 0
-    """Rounds until one may do so again."""
+    """Rounds until another check of all keys is allowed."""
 
 
 def default_folder(target: str) -> Path:
-    """Return the folder for a target among the user's state.
+    """Return a target's folder in the user's state directory.
 
     Raises:
         DataError: `data.not_writable`.
@@ -63,7 +63,7 @@ def default_folder(target: str) -> Path:
 
 def name_beside_up(server: UpServer) -> str:
     """Return what `up --watch` calls its target."""
-    # Its port may change, and with sentinels so may the subfolder of the master.
+    # Named by its folder, since the port may change. With sentinels, so may the master's subfolder.
     return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
 
 
@@ -105,7 +105,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         self._lock.close()
 
     def load(self, target: str) -> State | None:
-        """Return the state; None: it was damaged, and has been moved to `state.damaged`.
+        """Return the state; None if it was damaged, and has been moved to `state.damaged`.
 
         Raises:
             FormatError: `format.newer`.
@@ -133,18 +133,20 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         return state
 
     def save(self, state: State) -> None:
-        """Replace the stored state at once.
+        """Replace the stored state atomically.
 
         Raises:
             OutputError: `output.file`.
         """
-        beside = self._file.with_suffix(".new")
+        temporary = self._file.with_suffix(".new")
         try:
-            with beside.open("wb") as file:  # `files.write_durably` needs flags that Windows lacks
+            with temporary.open(
+                "wb"
+            ) as file:  # `files.write_durably` needs flags that Windows lacks
                 file.write(formats.encode(state))
                 file.flush()
                 os.fsync(file.fileno())
-            beside.replace(self._file)
+            temporary.replace(self._file)
         except OSError as error:
             raise OutputError(
                 "output.file",

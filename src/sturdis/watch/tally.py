@@ -1,4 +1,7 @@
-"""Counts the events of one queue by job name and by scheduler. Times are as in `habits`."""
+"""Counts one queue's BullMQ events by job name and by scheduler.
+
+Times are Unix seconds by the server's clock.
+"""
 
 import re
 from collections import Counter
@@ -20,13 +23,16 @@ from sturdis.watch.habits import Arrivals, Failing, Lives, Runs, Waits
 MAX_NAMES = 50
 
 OTHER_NAMES = "*"
-"""Stands for the names of a queue beyond `MAX_NAMES`."""
+"""The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
 
 ALL_NAMES = "**"
-"""Stands for the whole queue."""
+"""The key for the whole queue in `Record.missed_failures`."""
 
 SPARE_JOBS = 200
-"""Jobs that are remembered beyond those that are unfinished, and failed ones for their retry."""
+"""How many jobs stay in memory beyond the queue's unfinished ones.
+
+The same number of failed jobs is remembered, to recognise their retries.
+"""
 
 _ID = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
@@ -40,7 +46,7 @@ def without_ids(name: str) -> str:
 
 
 class Schedule(Struct, omit_defaults=True):
-    """A scheduler over the rounds."""
+    """The stored history of one job scheduler."""
 
     title: str
     job_name: str
@@ -55,7 +61,7 @@ class Schedule(Struct, omit_defaults=True):
 
 
 class Record(Struct, omit_defaults=True):
-    """What is stored of a queue."""
+    """The stored history of one queue."""
 
     since: float
     """The time of the first event that was counted."""
@@ -69,24 +75,28 @@ class Record(Struct, omit_defaults=True):
     names: dict[str, Runs] = {}
     schedules: dict[str, Schedule] = {}
     last_completed: dict[str, float] = {}
-    """For the names that are expected to run, which `names` may have no room for."""
+    """The last completion of each job name with a `runsEvery` expectation.
+
+    It is kept apart from `names`, whose size is limited.
+    """
     cursor: str = ""
     last_round: float = 0
     last_empty: float = 0
-    """The last round in which no job waited."""
+    """The time of the last round in which no job was waiting."""
     last_gap: float = 0
     """The last time that events were missed."""
     visible_since: float = 0
     """Since when every round has read the queue."""
     untold_failures: int = 0
+    """The number of failed jobs that have not been retried or accounted for yet."""
     first_untold_failure: float = 0
-    """Both are about the failures since the last time that all was well."""
+    """When the first of those jobs failed."""
     last_name_failing: float = 0
-    """The last round in which a finding of `rules` accounted for the failures."""
+    """The time of the last round in which a history-based finding covered the failures."""
     carried_ends: int = 0
-    """Jobs that ended during the last round, and so perhaps after it had counted them."""
+    """Jobs that ended during the last round, which may still have counted them as unfinished."""
     missed_failures: dict[str, Failing] = {}
-    """What failed while `watch` was away, is over, and is not told yet; by name or `ALL_NAMES`."""
+    """Unreported failure periods from while `watch` was not running, by name or `ALL_NAMES`."""
 
     @classmethod
     def begin(cls, since: float, now: float, *, is_new: bool) -> "Record":
@@ -98,13 +108,13 @@ class Record(Struct, omit_defaults=True):
 class _Job(Struct, gc=False):
     name: str
     round: int = -1
-    """The number of the round that its `added` preceded; -1: that was not seen."""
+    """The round counter when its `added` event was read; -1 if that event was missed."""
     ready: float | None = None
     started: float | None = None
     waited: float = 0.0
     failed_at: float = 0.0
     is_named_late: bool = False
-    """Whether its name is only known because the job was kept after its end."""
+    """Whether its name was read from its hash after it had finished."""
 
 
 class Tally:
@@ -118,12 +128,12 @@ class Tally:
     def __init__(self, record: Record, every: float) -> None:
         self.record, self._every = record, every
         self.kinds: Counter[str] = Counter()
-        """The events since the last round."""
+        """The number of events of each kind since the last round."""
         self.is_complete = True
         self.settled = record.carried_ends
         self._round = self._removed = self._retried = 0
         self._arrived: list[tuple[float, int]] = []
-        """The start and the added jobs of each round-long time since the last round."""
+        """For each round-long interval since the last round: its start, and the jobs added."""
         self._round_began = float("inf")
         self._is_catching_up = False
         self._jobs: dict[bytes, _Job] = {}
@@ -140,7 +150,7 @@ class Tally:
         return len(self._jobs)
 
     def nameless(self, events: Sequence[Event]) -> list[bytes]:
-        """Return the jobs of these events whose names have to be read, those that failed first."""
+        """Return the IDs of jobs in these events whose names are unknown, failed jobs first."""
         added = {event.job for event in events if event.kind == "added"}
         jobs = [event.job for event in events if event.kind == "failed"]
         jobs += [event.job for event in events if event.kind in ("waiting", "active", "completed")]
@@ -162,7 +172,7 @@ class Tally:
 
         Args:
             events: The oldest first.
-            names: Those of the `nameless` jobs, as far as they could be read.
+            names: The names of the `nameless` jobs by ID, as far as they could be read.
             room: How many more jobs may stay in memory afterwards.
             clock_offset: Seconds that the server's clock is ahead of that of the events.
         """
@@ -174,7 +184,7 @@ class Tally:
             self.kinds[event.kind] += 1
             if event.job is not None:
                 self._count(event, event.job, event.time_ms / 1000 + clock_offset)
-        while len(self._jobs) > limit:  # the oldest are the next to run
+        while len(self._jobs) > limit:  # drop the newest: the oldest run next
             self._jobs.popitem()
 
     def _count(self, event: Event, job_id: bytes, at: float) -> None:
@@ -280,10 +290,10 @@ class Tally:
             self.record.missed_failures[name] = failing
 
     def _note_retry(self, job_id: bytes, job: _Job | None) -> None:
-        """Take a failure back; `job` is None if it is not remembered."""
+        """Count the retry of a failed job; `job` is None if it is no longer in memory."""
         record = self.record
         if job:
-            is_untold = job.failed_at >= record.first_untold_failure
+            is_unreported = job.failed_at >= record.first_untold_failure
             for runs in self._runs_of(job_id, job):
                 runs.retry(job.failed_at)
             for name in (job.name, ALL_NAMES):
@@ -292,11 +302,11 @@ class Tally:
                     missed.retried += 1
         elif self._forgotten_failures:
             self._forgotten_failures -= 1
-            is_untold = record.untold_failures > len(self._failed)
+            is_unreported = record.untold_failures > len(self._failed)
         else:
             return  # it failed before the counting began
         self._retried += 1
-        if is_untold and record.untold_failures:
+        if is_unreported and record.untold_failures:
             record.untold_failures -= 1
 
     def _note_success(self, name: str, at: float) -> None:
@@ -305,7 +315,8 @@ class Tally:
             if name in (UNNAMED, expected):
                 record.last_completed[expected] = at
         if name == UNNAMED:
-            # Where only failed jobs are kept, this success may be of any of their names.
+            # With removeOnComplete, only failed jobs can be named afterwards. This success may
+            # belong to any of those names, so their failure streaks prove nothing.
             for doubtful in self._named_late & record.names.keys():
                 record.names[doubtful].excuse()
             self._named_late.clear()
@@ -343,7 +354,10 @@ class Tally:
     def see_schedulers(
         self, now: float, due_ms: Mapping[bytes, int], new: Sequence[Scheduler], *, is_all: bool
     ) -> None:
-        """Take in the queue's schedulers with their next times, and the details of new ones."""
+        """Update the queue's schedulers from their due times, and add the `new` ones.
+
+        `is_all` says whether `due_ms` is complete. Only then is a missing scheduler marked as gone.
+        """
         schedules = self.record.schedules
         for scheduler in new:
             name = without_ids(to_text(scheduler.name or scheduler.id))
@@ -362,7 +376,7 @@ class Tally:
             self._index_schedules()
 
     def miss_events(self, now: float) -> None:
-        """Note that some events are gone unread, so that nothing is concluded from their lack."""
+        """Record that events were missed, so that no finding is based on their absence."""
         self.is_complete, record = False, self.record
         record.last_gap = now
         record.arrivals.last = max(record.arrivals.last, now)
@@ -382,12 +396,12 @@ class Tally:
         return max(waits)
 
     def earliest_start(self, active: int) -> float | None:
-        """Return when the oldest of so many active jobs was fetched; None: that was not seen."""
+        """Return when the oldest of the `active` running jobs started; None if unknown."""
         starts = sorted(job.started for job in self._jobs.values() if job.started is not None)
         return starts[-active] if 0 < active <= len(starts) else None
 
     def begin_round(self, began: float) -> None:
-        """Note that a round began, which counts the queue's jobs at some moment."""
+        """Record a round's start. Jobs that end from now on may be counted as unfinished by it."""
         self._round_began, self.record.carried_ends = began, 0
         pause = began - self.record.last_round
         self._is_catching_up = pause > (2 * self._every if self._round else 0)
@@ -426,7 +440,8 @@ class Tally:
         for job_id in [*islice(self._jobs, max(0, surplus))]:
             del self._jobs[job_id]
         if not record.total.last_run and not activity.started and not snapshot.counts.get("active"):
-            self._jobs = {}  # the queue has never had a worker, and their names can be read again
+            # save memory on a queue that never had a worker; names can be read again
+            self._jobs = {}
         return activity
 
     def start_anew(self) -> None:

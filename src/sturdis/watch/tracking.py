@@ -1,4 +1,4 @@
-"""Decides when a finding is told, repeated, and told to be over."""
+"""Decides when to send a finding, a reminder of it, and its resolution."""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -28,13 +28,13 @@ from sturdis.watch.recovery import DOUBTS, Recovery, recovery, shows_cure
 from sturdis.watch.rounds import SAMPLED, UNREACHABLE, Round
 
 HOLD = 2
-"""Rounds in a row with a finding before it is told, and without it before it is over."""
+"""Consecutive rounds with a finding before it is sent, and without it before it is resolved."""
 
 FLAPPING_HOLD, LONGEST_HOLD = 15, 480
-"""Rounds without a finding before it is over if it has returned once; each return doubles them."""
+"""Clear rounds that resolve a finding which has come back, and the cap as that doubles."""
 
 REMEMBERED = 60
-"""Rounds after its end within which a finding counts as having returned."""
+"""A finding that reappears within this many rounds of its resolution counts as flapping."""
 
 FLAPS = "It comes and goes, so its end is told only after it has stayed away for {} rounds."
 
@@ -52,39 +52,39 @@ BACKLOG = "queue.backlog"
 
 
 class Tracked(Struct, frozen=True):
-    """A finding over the rounds."""
+    """A finding and its notification state across rounds."""
 
     finding: Diagnosis
-    """As it was last seen, with `since` set."""
+    """The finding as it was last detected, with `since` set."""
     blind_spots: frozenset[str] = frozenset()
-    """Those that do not keep it open, as a rule since the round that last saw it had them too."""
+    """Blind spots that do not prevent its resolution, since it was detected despite them."""
     held: int = 0
-    """Rounds in a row that saw it equally urgent; 0: the last one did not see it."""
+    """Consecutive rounds that detected it with the same urgency; 0 if the last one did not."""
     absent: int = 0
-    """Rounds that ruled it out since."""
+    """The number of rounds that have ruled it out since it was last detected."""
     told: int = 0
-    """The highest `urgency` with which it was told; 0: it was not, or its end was told too."""
+    """The highest `urgency` that was notified; 0 before that, and after its resolution."""
     told_at: float = 0.0
     ends: int = 0
-    """How often it has been told to be over."""
+    """How often it has been resolved, as a measure of flapping."""
     seen_at: float = 0.0
     """The end of the round that last saw it."""
     is_deleted: bool = False
-    """Whether jobs of its queue were lost since, which ends a finding without curing it."""
+    """Whether its queue has lost jobs since, which ends a finding without fixing it."""
     is_cured: bool = False
-    """Whether a round since has seen the queue work as it should."""
+    """Whether a later round has observed the queue working again."""
     toll: Toll | None = None
-    """What has become of the jobs of its queue."""
+    """The outcomes of its queue's jobs while it has been open."""
     has_lapsed: bool = False
-    """Whether it was given up for its age."""
+    """Whether it expired with age, without being fixed."""
     told_subjects: Mapping[str, int] = {}
-    """The subjects that were told, each with the rounds in a row that have lacked it."""
+    """The job names and schedulers already notified, each with its consecutive absent rounds."""
     new_subjects: tuple[str, ...] = ()
-    """Those that two rounds in a row have seen, and that are not told yet."""
+    """The job names and schedulers that two rounds have confirmed, but no message has named."""
 
     @property
     def is_open(self) -> bool:
-        """Whether the last round saw it, or it was told and is not over."""
+        """Whether the last round detected it, or it was notified and is not yet resolved."""
         return bool(self.held or self.told)
 
     @property
@@ -92,72 +92,72 @@ class Tracked(Struct, frozen=True):
         """How many rounds must rule it out before it is over."""
         if self.ends:
             return min(LONGEST_HOLD, FLAPPING_HOLD << min(self.ends - 1, 10))
-        # At once, so that the restart that ended it is in the same message.
+        # An outage is resolved at once, so that the restart appears in the same message.
         return 1 if self.finding.id == UNREACHABLE else HOLD
 
 
 def advance(
     tracked: Mapping[str, Tracked],
-    seen: Round,
-    found: Iterable[Diagnosis],
+    round_: Round,
+    findings: Iterable[Diagnosis],
     repeat_seconds: float,
     emptied: Collection[str] = (),
     *,
     commands: Commands = PLAIN,
 ) -> tuple[dict[str, Tracked], list[Notice]]:
-    """Return the findings after a round, and what is to be told.
+    """Return the tracked findings after a round, and the notices to send.
 
     Args:
         tracked: The findings before it.
-        seen: The round.
-        found: Its findings that are not accepted, the worst first.
+        round_: The round.
+        findings: Its findings that are not accepted, the worst first.
         repeat_seconds: Time after which a critical finding is told again.
         emptied: The queues that have lost jobs since the round before.
-        commands: For the advice of an end.
+        commands: Builds the retry commands in resolutions.
     """
-    current = _current(tracked, seen, found)
+    current = _current(tracked, round_, findings)
     after, notices = {}, []
     for key in {**current, **tracked}:
-        one: Tracked | None
-        recovered = _recovered(tracked[key], seen) if key in current and key in tracked else None
+        entry: Tracked | None
+        recovered = _recovered(tracked[key], round_) if key in current and key in tracked else None
         if key in current and not recovered:
-            one = _seen_again(tracked.get(key), current[key], seen)
-            if kind := _due(one, seen.at, repeat_seconds):
-                note = _remark(one, seen)
-                is_escalation = bool(one.told) and kind != "reminder"
+            entry = _after_detection(tracked.get(key), current[key], round_)
+            if kind := _notice_due(entry, round_.at, repeat_seconds):
+                note = _remark(entry, round_)
+                is_escalation = bool(entry.told) and kind != "reminder"
                 notices.append(
-                    Notice(kind, seen.at, one.finding, note, is_escalation=is_escalation)
+                    Notice(kind, round_.at, entry.finding, note, is_escalation=is_escalation)
                 )
-                one = _as_told(one, seen.at)
+                entry = _mark_notified(entry, round_.at)
         else:
-            one = _missed(tracked[key], seen, is_reported=key in current)
-            if one and one.finding.place in emptied:
-                one = replace(one, is_deleted=True)
-            if one and one.told and one.absent >= one.hold:
-                notices.append(_end(one, seen, recovered, commands))
-                one = replace(one, told=0, absent=0, ends=one.ends + 1, toll=None)
-        if one:
-            after[key] = one
+            entry = _after_absence(tracked[key], round_, is_reported=key in current)
+            if entry and entry.finding.place in emptied:
+                entry = replace(entry, is_deleted=True)
+            if entry and entry.told and entry.absent >= entry.hold:
+                notices.append(_resolution(entry, round_, recovered, commands))
+                entry = replace(entry, told=0, absent=0, ends=entry.ends + 1, toll=None)
+        if entry:
+            after[key] = entry
     still_open = [other.finding for other in after.values() if other.told]
-    return after, [_beside_open(notice, still_open) for notice in notices]
+    return after, [_with_open_problems(notice, still_open) for notice in notices]
 
 
 def _current(
-    tracked: Mapping[str, Tracked], seen: Round, findings: Iterable[Diagnosis]
+    tracked: Mapping[str, Tracked], round_: Round, findings: Iterable[Diagnosis]
 ) -> dict[str, Diagnosis]:
-    """Return a round's findings by key, with the backlogs whose wait is not normal yet."""
+    """Return a round's findings by key. A notified backlog stays until waits are normal."""
     current: dict[str, Diagnosis] = {}
     for finding in findings:
         key = key_of(finding)
         current[key] = _merged(current[key], finding) if key in current else finding
     for key, before in tracked.items():
-        if key not in current and before.told and (backlog := _lasting_backlog(before, seen)):
+        if key not in current and before.told and (backlog := _lasting_backlog(before, round_)):
             current[key] = backlog
     return current
 
 
-def _beside_open(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
-    """Return an end that names the open problems with its id and place, lest it be an all-clear."""
+def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
+    """Add related open problems to a resolution, so that it is not read as an all-clear."""
     if notice.kind != "resolved":
         return notice
     ended = notice.finding
@@ -187,7 +187,7 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     )
 
 
-def _as_told(tracked: Tracked, now: float) -> Tracked:
+def _mark_notified(tracked: Tracked, now: float) -> Tracked:
     return replace(
         tracked,
         told=max(tracked.told, urgency(tracked.finding)),
@@ -197,10 +197,10 @@ def _as_told(tracked: Tracked, now: float) -> Tracked:
     )
 
 
-def _lasting_backlog(tracked: Tracked, seen: Round) -> Diagnosis | None:
+def _lasting_backlog(tracked: Tracked, round_: Round) -> Diagnosis | None:
     """Return a backlog that no longer grows, while its jobs still wait longer than is normal."""
     finding = tracked.finding
-    queue, activity = seen.queues.get(finding.place), seen.activity.get(finding.place)
+    queue, activity = round_.queues.get(finding.place), round_.activity.get(finding.place)
     if finding.id != BACKLOG or not (queue and activity) or activity.is_wait_normal:
         return None
     evidence = (
@@ -210,46 +210,52 @@ def _lasting_backlog(tracked: Tracked, seen: Round) -> Diagnosis | None:
     return replace(finding, seen=evidence)
 
 
-def awaits_full_check(one: Tracked, seen: Round) -> bool:
+def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
     """Return whether a finding stays open only because rounds check a sample of the keys."""
-    spots = seen.blind_spots(one.finding) - one.blind_spots
-    return bool(one.told and not one.held and spots and spots <= SAMPLED)
+    spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
+    return bool(tracked.told and not tracked.held and spots and spots <= SAMPLED)
 
 
-def _recovered(one: Tracked, seen: Round) -> Recovery | None:
-    """Return what shows that a finding is over, although doctor still reports its traces."""
-    # What is not told yet gets told: in a busy queue, good jobs follow every bad one at once.
-    found = None if one.held and not one.told else _recovery(one.finding, seen)
-    return found if found and seen.at - found.seconds <= one.seen_at else None
+def _recovered(tracked: Tracked, round_: Round) -> Recovery | None:
+    """Return the evidence that a finding is over although doctor still reports it, or None."""
+    # A new finding is always sent first: in a busy queue, successes follow every failure at once.
+    recovered = None if tracked.held and not tracked.told else _recovery(tracked.finding, round_)
+    return recovered if recovered and round_.at - recovered.seconds <= tracked.seen_at else None
 
 
-def _recovery(finding: Diagnosis, seen: Round) -> Recovery | None:
-    queue = seen.queues.get(finding.place)
+def _recovery(finding: Diagnosis, round_: Round) -> Recovery | None:
+    queue = round_.queues.get(finding.place)
     return recovery(finding.id, queue.history) if queue and queue.history else None
 
 
-def _remark(one: Tracked, seen: Round) -> str:
-    """Return the note on a finding that is told."""
-    if one.ends and not one.told:
-        return FLAPS.format(one.hold)
-    if one.told and one.new_subjects:
-        return ALSO.format(listed(one.new_subjects, SUBJECTS_NAMED))
-    found = _recovery(one.finding, seen)
-    return MAY_BE_OVER + RECOVERED.format(lasting(found.seconds), found.jobs) if found else ""
+def _remark(tracked: Tracked, round_: Round) -> str:
+    """Return the note to send with a finding: it flaps, has spread, or may be over already."""
+    if tracked.ends and not tracked.told:
+        return FLAPS.format(tracked.hold)
+    if tracked.told and tracked.new_subjects:
+        return ALSO.format(listed(tracked.new_subjects, SUBJECTS_NAMED))
+    recovered = _recovery(tracked.finding, round_)
+    return (
+        MAY_BE_OVER + RECOVERED.format(lasting(recovered.seconds), recovered.jobs)
+        if recovered
+        else ""
+    )
 
 
-def _end(tracked: Tracked, seen: Round, recovered: Recovery | None, commands: Commands) -> Notice:
-    """Return the notice of an end: how it came about, and what it leaves."""
-    finding, left = tracked.finding, Remains()
+def _resolution(
+    tracked: Tracked, round_: Round, recovered: Recovery | None, commands: Commands
+) -> Notice:
+    """Return the notice that a finding has ended, with how it ended and what is left to do."""
+    finding, remains = tracked.finding, Remains()
     if tracked.toll and is_problem(finding):
-        left = aftermath.remains(tracked.toll, finding, seen, commands)
-    how = _how(tracked, recovered)
-    outcome = DOUBTFUL_ENDS.get(how, left.outcome)
-    note = " ".join(filter(None, (how, left.note)))
-    return Notice("resolved", seen.at, finding, note, outcome=outcome, retry=left.retry)
+        remains = aftermath.remains(tracked.toll, finding, round_, commands)
+    how = _resolution_note(tracked, recovered)
+    outcome = DOUBTFUL_ENDS.get(how, remains.outcome)
+    note = " ".join(filter(None, (how, remains.note)))
+    return Notice("resolved", round_.at, finding, note, outcome=outcome, retry=remains.retry)
 
 
-def _how(tracked: Tracked, recovered: Recovery | None) -> str:
+def _resolution_note(tracked: Tracked, recovered: Recovery | None) -> str:
     if tracked.is_deleted:
         return DELETED
     if tracked.has_lapsed:
@@ -261,68 +267,75 @@ def _how(tracked: Tracked, recovered: Recovery | None) -> str:
     return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
 
 
-def _seen_again(before: Tracked | None, finding: Diagnosis, seen: Round) -> Tracked:
+def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
     before = before or Tracked(finding)
     since = before.finding.since if before.is_open else finding.since
     is_same = not before.told or urgency(before.finding) == urgency(finding)
-    # A subject that comes and goes is news again only after it has stayed away for long.
-    told_subjects = {
+    # A flapping subject is notified again only after a long absence.
+    notified_subjects = {
         subject: 0 if subject in finding.subjects else absent + 1
         for subject, absent in before.told_subjects.items()
         if before.told and absent < FLAPPING_HOLD
     }
-    confirmed = set(before.finding.subjects if before.held else ()) - told_subjects.keys()
+    confirmed = set(before.finding.subjects if before.held else ()) - notified_subjects.keys()
     return replace(
         before,
-        finding=replace(finding, since=since or seen.at),
-        blind_spots=seen.harmless_spots(finding),
+        finding=replace(finding, since=since or round_.at),
+        blind_spots=round_.harmless_spots(finding),
         held=before.held + 1 if is_same else 1,
         absent=0,
-        seen_at=seen.at,
+        seen_at=round_.at,
         is_deleted=False,
         is_cured=False,
-        toll=aftermath.with_round(before.toll if before.is_open else None, finding, seen),
+        toll=aftermath.with_round(before.toll if before.is_open else None, finding, round_),
         has_lapsed=False,
-        told_subjects=told_subjects,
+        told_subjects=notified_subjects,
         new_subjects=tuple(subject for subject in finding.subjects if subject in confirmed),
     )
 
 
-def _due(one: Tracked, now: float, repeat_seconds: float) -> Kind | None:
-    found = one.finding
-    if one.held < HOLD:
+def _notice_due(tracked: Tracked, now: float, repeat_seconds: float) -> Kind | None:
+    finding = tracked.finding
+    if tracked.held < HOLD:
         return None
-    if urgency(found) > one.told or one.new_subjects:
-        return "problem" if is_problem(found) else "risk"
-    is_critical = found.is_wrong_now and found.severity is Severity.CRITICAL
-    return "reminder" if is_critical and now - one.told_at >= repeat_seconds else None
+    if urgency(finding) > tracked.told or tracked.new_subjects:
+        return "problem" if is_problem(finding) else "risk"
+    is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
+    return "reminder" if is_critical and now - tracked.told_at >= repeat_seconds else None
 
 
-def _missed(one: Tracked, seen: Round, *, is_reported: bool) -> Tracked | None:
-    """Return a finding after a round that lacks it, or has only its traces; None: forgotten."""
-    if not one.told:
-        # Old traces must not be told as news, also after rounds that could not see them.
-        may_have_traces = is_reported or not seen.rules_out(one.finding, one.blind_spots)
-        if may_have_traces and one.absent >= REMEMBERED:
-            return replace(one, ends=0)
-        is_remembered = one.ends and one.absent < REMEMBERED
-        return replace(one, held=0, absent=one.absent + 1) if is_remembered else None
-    is_ruled_out = is_reported or seen.rules_out(one.finding, one.blind_spots)
-    if is_ruled_out and seen.has_all_keys:  # from now on samples are enough
-        one = replace(one, blind_spots=one.blind_spots | SAMPLED)
-    queue = seen.queues.get(one.finding.place)
-    if queue and one.finding.id in DOUBTS and not one.is_cured:
-        seconds = seen.at - one.seen_at + 1  # rounds differ in how long they go on after a sample
-        activity = seen.activity.get(one.finding.place, QueueActivity())
-        is_cured = shows_cure(one.finding.id, queue, activity, seen.workers_of(queue), seconds)
-        one = replace(one, is_cured=is_reported or is_cured)
-        # While there are jobs to run, what becomes of them will tell.
+def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tracked | None:
+    """Update a finding that this round did not detect. Return None to forget it.
+
+    `is_reported` means that doctor still reports it, but only from old jobs.
+    """
+    if not tracked.told:
+        # Remember it while old jobs may still show it, or they would be sent as a new problem.
+        may_have_traces = is_reported or not round_.rules_out(tracked.finding, tracked.blind_spots)
+        if may_have_traces and tracked.absent >= REMEMBERED:
+            return replace(tracked, ends=0)
+        is_remembered = tracked.ends and tracked.absent < REMEMBERED
+        return replace(tracked, held=0, absent=tracked.absent + 1) if is_remembered else None
+    is_ruled_out = is_reported or round_.rules_out(tracked.finding, tracked.blind_spots)
+    # after a full check, sampling rounds may confirm the end
+    if is_ruled_out and round_.has_all_keys:
+        tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
+    queue = round_.queues.get(tracked.finding.place)
+    if queue and tracked.finding.id in DOUBTS and not tracked.is_cured:
+        seconds = round_.at - tracked.seen_at + 1  # 1 s of slack, as rounds vary in length
+        activity = round_.activity.get(tracked.finding.place, QueueActivity())
+        is_cured = shows_cure(
+            tracked.finding.id, queue, activity, round_.workers_of(queue), seconds
+        )
+        tracked = replace(tracked, is_cured=is_reported or is_cured)
+        # While there are jobs to run, wait for their outcome before resolving it.
         has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
-        is_ruled_out = is_ruled_out and (one.is_cured or not has_work)
+        is_ruled_out = is_ruled_out and (tracked.is_cured or not has_work)
     return replace(
-        one,
+        tracked,
         held=0,
-        absent=one.absent + is_ruled_out,
-        toll=aftermath.with_round(one.toll, one.finding, seen),
-        has_lapsed=one.has_lapsed or (one.finding.id, one.finding.place) in seen.lapsed,
+        absent=tracked.absent + is_ruled_out,
+        toll=aftermath.with_round(tracked.toll, tracked.finding, round_),
+        has_lapsed=tracked.has_lapsed
+        or (tracked.finding.id, tracked.finding.place) in round_.lapsed,
     )

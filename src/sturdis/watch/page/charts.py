@@ -15,17 +15,17 @@ TICKS = {HOUR: 600, DAY: 3 * HOUR, WEEK: DAY}
 """Seconds between the labels of each span."""
 
 LANE, BAR = 28, 5
-"""Height of a lane of the timeline with its name, and of its bar."""
+"""The height in pixels of a timeline lane including its name, and of its bar."""
 
 Points = Sequence[tuple[float, float | None]]
-"""Values, each of which holds from its time until the next; None: unknown."""
+"""Pairs of time and value. Each value holds until the next; None means no data."""
 
 
 class Mark(NamedTuple):
     """A finding, an event or a restorable range on the time axis."""
 
     kind: str
-    """Its classes in the style."""
+    """Its CSS classes."""
     begin: float
     end: float
     what: str
@@ -33,7 +33,7 @@ class Mark(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """The time that all charts of a page show."""
+    """The time range that all charts of a page share."""
 
     now: float
     span: int
@@ -52,7 +52,7 @@ class Axis(NamedTuple):
 
 
 def when(at: float) -> str:
-    """Return a time for people."""
+    """Format a Unix time as a date and time in UTC."""
     return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
 
 
@@ -69,7 +69,7 @@ def chart(
     top = max((value or 0 for _at, value in (*points, *limit)), default=0) or 1
 
     def y(value: float) -> float:
-        # Half pixels keep the page small.
+        # Rounding to half pixels keeps the SVG small.
         return height - 1 - round(2 * (height - 4) * value / top) / 2
 
     steps = _steps(axis, points, y)
@@ -88,7 +88,7 @@ def chart(
 
 
 def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[pages.Step]:
-    """Return the steps of points, with equal neighbours joined."""
+    """Convert points into horizontal segments, merging neighbours of equal height."""
     if not points:
         return []
     last_end = points[-1][0] + STEPS[axis.span]
@@ -97,7 +97,8 @@ def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[page
     if points[0][0] - (axis.now - axis.span) > STEPS[axis.span] + 1.5 * axis.every:
         points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
     steps: list[pages.Step] = []
-    edges = [*(min(axis.x(at), WIDTH - 2) for at, _value in points), WIDTH]  # the newest is visible
+    # The newest point gets a minimum width, so that it stays visible.
+    edges = [*(min(axis.x(at), WIDTH - 2) for at, _value in points), WIDTH]
     for (_at, value), (left, right) in zip(points, pairwise(edges), strict=True):
         height = None if value is None else y(value)
         is_joined = steps and steps[-1][2] == height
@@ -130,11 +131,13 @@ def labels(axis: Axis) -> str:
 
 
 def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) -> Iterable[str]:
-    """Return the rectangles of marks; of those that would cover each other, one."""
-    places = {(min(axis.x(one.begin), WIDTH - 2), axis.x(one.end), one.kind): one for one in marks}
+    """Return an SVG rectangle for each mark, but only one for marks that coincide."""
+    by_position = {
+        (min(axis.x(mark.begin), WIDTH - 2), axis.x(mark.end), mark.kind): mark for mark in marks
+    }
     return [
-        pages.band(one.kind + kind, left, right, top, height, title=_title(one))
-        for (left, right, _kind), one in places.items()
+        pages.band(mark.kind + kind, left, right, top, height, title=_title(mark))
+        for (left, right, _kind), mark in by_position.items()
     ]
 
 

@@ -19,12 +19,12 @@ from sturdis.watch.run import EVERY, View
 SPANS = {"hour": HOUR, "day": DAY, "week": WEEK}
 
 CHARTED = 20
-"""Queues on one page; a file lists the others without charts."""
+"""Queues per page. The static HTML file lists further queues without charts."""
 
-MOST_LANES = 8
+MAX_LANES = 8
 
 LATE_SECONDS = 120
-"""How much longer than two intervals a round may take before its view is called old."""
+"""The page warns of stale data once the last round is two intervals plus this old."""
 
 UNCONFIRMED = "not confirmed by the last round"
 
@@ -34,43 +34,43 @@ def _number(value: float) -> str:
 
 
 COLUMNS: Sequence[tuple[str, Callable[[Figures], float | None], Callable[[float], str]]] = (
-    ("waiting", lambda one: one.waiting, _number),
-    ("oldest", lambda one: one.oldest, lasting),
-    ("done/min", lambda one: one.throughput, _number),
-    ("failed/min", lambda one: one.failures, _number),
-    ("workers", lambda one: one.workers, _number),
+    ("waiting", lambda figures: figures.waiting, _number),
+    ("oldest", lambda figures: figures.oldest, lasting),
+    ("done/min", lambda figures: figures.throughput, _number),
+    ("failed/min", lambda figures: figures.failures, _number),
+    ("workers", lambda figures: figures.workers, _number),
 )
-"""The charts of a queue: the name, the value, and how it is written."""
+"""The charts of a queue: the label, the value's getter, and its formatter."""
 
 
 class Choice(NamedTuple):
-    """What the address of the page asks for."""
+    """The page's query parameters."""
 
     span: str = ""
-    """Of `SPANS`; empty: the day, or the hour while the history is younger."""
+    """A key of `SPANS`. Empty means the day, or the hour if there is little history yet."""
     queue: str = ""
-    """The one queue to show; empty: all."""
+    """The only queue to show; empty shows all."""
     find: str = ""
     skip: int = 0
 
     @classmethod
     def parse(cls, query: Mapping[str, str]) -> "Choice":
-        """Return the choice of a query; an invalid part is left at its default."""
+        """Parse a query string's parameters. An invalid one keeps its default."""
         span, skip = query.get("span", ""), query.get("skip", "")[:9]
         queue, find = query.get("queue", ""), query.get("find", "").strip()
         return cls(span if span in SPANS else "", queue, find, int(skip) if skip.isdecimal() else 0)
 
     def link(self, label: str, *, is_current: bool = False) -> str:
-        """Return a link to it."""
+        """Return an HTML link to the page with these parameters."""
         query = urlencode(
-            {key: one for key, one in self._asdict().items() if one}, errors="replace"
+            {key: value for key, value in self._asdict().items() if value}, errors="replace"
         )
         current = ' aria-current="true"' if is_current else ""
         return f'<a href="?{text(query)}"{current}>{text(label)}</a>'
 
 
 def page(view: View, history: History | None, now: float, choice: Choice | None = None) -> str:
-    """Return the page; without a choice as a file, which has every queue and no links."""
+    """Return the page's HTML. Without `choice` it is static, with every queue and no links."""
     try:
         return _Page(view, history, now, choice).html()
     except OutputError as error:  # the findings matter most when the disk is full
@@ -83,25 +83,27 @@ class _Page:
     ) -> None:
         self._view, self._history, self._choice = view, history, choice
         self._queue = choice.queue if choice else ""
-        self._most = CHARTED if choice else None
+        self._max_items = CHARTED if choice else None
         span = SPANS.get(choice.span) if choice else None
         if span is None:
             known = history.memory(WEEK, now) if history else []
             span = DAY if known and known[0][0] < now - 2 * HOUR else HOUR
         self._axis = Axis(now, span, view.every or EVERY)
         self._events = []
-        marks = [_mark(one, now) for one in view.findings]
+        marks = [_mark(finding, now) for finding in view.findings]
         for notice in history.each_notice(now - WEEK) if history else ():
             if notice.kind == "event" and self._shows(notice.finding):
                 self._events.append(notice)
             if notice.kind in ("event", "resolved") and notice.at > now - span:
                 marks.append(_mark(notice.finding, notice.at, is_event=notice.kind == "event"))
-        self._marks = [one for one in marks if one]
-        self._troubles: dict[str, list[Diagnosis]] = {}
-        # What the last round saw comes before what is merely not known to be over.
-        self._found = sorted(view.findings, key=lambda one: one in view.unconfirmed)
-        for one in self._found:
-            self._troubles.setdefault(one.place, []).append(one)
+        self._marks = [mark for mark in marks if mark]
+        self._findings_by_queue: dict[str, list[Diagnosis]] = {}
+        # Findings that the last round confirmed come first.
+        self._sorted_findings = sorted(
+            view.findings, key=lambda finding: finding in view.unconfirmed
+        )
+        for finding in self._sorted_findings:
+            self._findings_by_queue.setdefault(finding.place, []).append(finding)
 
     def _shows(self, finding: Diagnosis) -> bool:
         return not self._queue or finding.place in ("", self._queue)
@@ -122,7 +124,9 @@ class _Page:
         body += [f'<p class="unknown">{text(caution)}</p>' for caution in cautions]
         body += self._findings()
         if self._events:
-            body += _section("Events of the last week", findings.events(self._events, self._most))
+            body += _section(
+                "Events of the last week", findings.events(self._events, self._max_items)
+            )
         body += _section(shortened(self._queue) or "Server", self._server(), self._spans())
         if not self._queue:
             body += _section(
@@ -143,30 +147,32 @@ class _Page:
         return pages.document(f"{headline} · {name or 'Sturdis'}", STYLE, body, head)
 
     def _findings(self) -> Iterator[str]:
-        shown = [one for one in self._found if self._shows(one)]
+        shown = [finding for finding in self._sorted_findings if self._shows(finding)]
         yield from findings.cards(
-            (finding for finding in shown if is_problem(finding)), self._age, self._most
+            (finding for finding in shown if is_problem(finding)), self._age, self._max_items
         )
         if risks := [finding for finding in shown if not is_problem(finding)]:
-            names = listed(list(dict.fromkeys(one.what for one in risks)), 2)
+            names = listed(list(dict.fromkeys(risk.what for risk in risks)), 2)
             yield "<details>" if self._choice and not self._queue else '<details open="">'
             yield f"<summary>{counted(len(risks), 'standing risk')}: {text(names)}</summary>"
-            yield from findings.cards(risks, self._age, self._most)
+            yield from findings.cards(risks, self._age, self._max_items)
             yield "</details>"
         for reason in self._view.unseen:
             yield f'<p class="dim">Not seen: {text(reason)}</p>'
 
     def _jobs(self) -> Iterator[str]:
-        activity, most = self._view.activity, self._most
+        activity, max_rows = self._view.activity, self._max_items
         if self._queue:
             activity = {name: counts for name, counts in activity.items() if name == self._queue}
-            most = None
+            max_rows = None
         since = min((counts.since for counts in activity.values()), default=0)
         period = f"<small>counted since {when(since)}</small>" if since else ""
-        if table := jobs.names(activity, self._link, most):
+        if table := jobs.names(activity, self._link, max_rows):
             yield from _section("Jobs by name", table, period)
-        # A run is late by the round's time: the page does not know what has happened since.
-        if table := jobs.schedulers(activity, self._link, most, self._view.at or self._axis.now):
+        # Judge lateness as of the last round, since nothing newer is known.
+        if table := jobs.schedulers(
+            activity, self._link, max_rows, self._view.at or self._axis.now
+        ):
             yield from _section("Schedulers", table)
 
     def _link(self, queue: str) -> str:
@@ -206,7 +212,7 @@ class _Page:
 
     def _server(self) -> Iterator[str]:
         axis, memory = self._axis, self._view.memory
-        marks = [one for one in self._marks if not self._queue or one.place in ("", self._queue)]
+        marks = [mark for mark in self._marks if not self._queue or mark.place in ("", self._queue)]
         if lanes := self._lanes(marks):
             yield charts.timeline(axis, lanes)
             yield "" if self._history else charts.labels(axis)
@@ -222,29 +228,29 @@ class _Page:
         yield f"<small>{limit}</small></figcaption>"
         if self._history:
             points = self._history.memory(axis.span, axis.now)
-            used = [(at, one.used if one else None) for at, one in points]
-            limits = [(at, one.limit or None if one else None) for at, one in points]
-            own = [one for one in marks if not one.place]
-            yield charts.chart(axis, used, own, "Memory and its limit", 56, limit=limits)
+            used = [(at, point.used if point else None) for at, point in points]
+            limits = [(at, point.limit or None if point else None) for at, point in points]
+            server_wide = [mark for mark in marks if not mark.place]
+            yield charts.chart(axis, used, server_wide, "Memory and its limit", 56, limit=limits)
         yield "</figure>"
         if self._history:
             yield charts.labels(axis)
 
     def _lanes(self, marks: Sequence[Mark]) -> dict[str, list[Mark]]:
         groups: dict[str, list[Mark]] = {}
-        for one in sorted(marks, key=lambda one: -one.end):
-            is_named = one.what in groups or len(groups) < MOST_LANES
-            groups.setdefault(one.what if is_named else "others", []).append(one)
+        for mark in sorted(marks, key=lambda mark: -mark.end):
+            is_named = mark.what in groups or len(groups) < MAX_LANES
+            groups.setdefault(mark.what if is_named else "others", []).append(mark)
         lanes = {}
         for what, group in groups.items():
-            first, *others = {one.place for one in group}
+            first, *others = {mark.place for mark in group}
             places = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
             lanes[f"{places}: {what}" if places else what] = group
         if archive := self._view.archive:
             ranges = [
-                Mark("well", one.begin_ms / 1000, one.end_ms / 1000, "restorable")
-                for one in archive.chains
-                if not one.problems and one.end_ms / 1000 > self._axis.now - self._axis.span
+                Mark("well", chain.begin_ms / 1000, chain.end_ms / 1000, "restorable")
+                for chain in archive.chains
+                if not chain.problems and chain.end_ms / 1000 > self._axis.now - self._axis.span
             ]
             age = lasting(self._axis.now - archive.at)
             lanes |= {f"restorable from the archive, as read {age} ago": ranges} if ranges else {}
@@ -252,18 +258,22 @@ class _Page:
 
     def _queues(self) -> Iterator[str]:
         view, choice = self._view, self._choice
-        names = set(view.queues) | {place for place in self._troubles if place}
+        names = set(view.queues) | {place for place in self._findings_by_queue if place}
         if not view.queues and self._history:  # the server is out of reach: show what led to it
             names |= self._history.last_queues()
-        ordered = sorted(names, key=self._trouble)
+        ordered = sorted(names, key=self._sort_key)
         if choice:
             ordered = [name for name in ordered if choice.find.casefold() in name.casefold()]
         skip = choice.skip if choice and choice.skip < len(ordered) else 0
-        for number, name in enumerate(ordered[skip:][: self._most]):
+        for number, name in enumerate(ordered[skip:][: self._max_items]):
             yield f'<div class="queue"><div><h3>{self._link(name)}</h3>'
-            for one in self._troubles.get(name, ())[:2]:
-                what = f"{one.what} ({UNCONFIRMED})" if one in view.unconfirmed else one.what
-                rank = "minor" if one in view.unconfirmed else one.severity.value
+            for finding in self._findings_by_queue.get(name, ())[:2]:
+                what = (
+                    f"{finding.what} ({UNCONFIRMED})"
+                    if finding in view.unconfirmed
+                    else finding.what
+                )
+                rank = "minor" if finding in view.unconfirmed else finding.severity.value
                 yield f'<span class="tag {rank}">{text(what)}</span>'
             yield f"{self._failed(name)}</div>"
             yield from self._figures(name, 34 if number < CHARTED else 0)
@@ -278,25 +288,30 @@ class _Page:
             yield choice._replace(skip=end).link("Next") if end < len(ordered) else ""
             yield "</nav></div>"
 
-    def _trouble(self, name: str) -> tuple[int, int, float, str]:
-        """Return the place of a queue in the list: by its worst finding, then the busiest first."""
-        worst = max(map(urgency, self._troubles.get(name, ())), default=0)
-        now = self._view.queues.get(name)
-        return -worst, -now.waiting if now else 0, -(now.throughput or 0) if now else 0, name
+    def _sort_key(self, name: str) -> tuple[int, int, float, str]:
+        """Sort queues by their worst finding, then the busiest first."""
+        worst = max(map(urgency, self._findings_by_queue.get(name, ())), default=0)
+        figures = self._view.queues.get(name)
+        return (
+            -worst,
+            -figures.waiting if figures else 0,
+            -(figures.throughput or 0) if figures else 0,
+            name,
+        )
 
     def _figures(self, name: str, height: int) -> Iterator[str]:
         """Yield the figures of a queue; unless the height is 0, each with its chart."""
         axis, history, current = self._axis, self._history, self._view.queues.get(name)
         past = history.queue(name, axis.span, axis.now) if history and height else []
-        marks = [one for one in self._marks if one.place in ("", name)] if past else []
-        for label, read, written in COLUMNS:
+        marks = [mark for mark in self._marks if mark.place in ("", name)] if past else []
+        for label, read, format_value in COLUMNS:
             value = read(current) if current else None
-            shown = "<small>unknown</small>" if value is None else f"<b>{written(value)}</b>"
+            shown = "<small>unknown</small>" if value is None else f"<b>{format_value(value)}</b>"
             yield f"<figure><figcaption><span>{shown} <small>{label}</small></span>"
-            points = [(at, read(one) if one else None) for at, one in past]
-            top = max((one or 0 for _at, one in points), default=0)
-            if top > (value or 0) and (value is None or written(top) != written(value)):
-                yield f"<small>max {written(top)}</small>"
+            points = [(at, read(point) if point else None) for at, point in past]
+            top = max((point or 0 for _at, point in points), default=0)
+            if top > (value or 0) and (value is None or format_value(top) != format_value(value)):
+                yield f"<small>max {format_value(top)}</small>"
             yield "</figcaption>"
             yield charts.chart(axis, points, marks, f"{name}: {label}", height) if past else ""
             yield "</figure>"
@@ -307,25 +322,25 @@ def _section(title: str, body: Iterable[str], beside: str = "") -> list[str]:
 
 
 def _verdict(view: View, now: float) -> tuple[str, str]:
-    """Return the class and the words of the headline."""
+    """Return the CSS class and the text of the headline."""
     if view.at is None:
         return "minor", "The first round is running"
     if now - view.at > 2 * view.every + LATE_SECONDS:
         return "serious", f"No round has ended for {lasting(now - view.at)}"
-    if wrong := [finding for finding in view.findings if is_problem(finding)]:
-        rank = max(wrong, key=urgency).severity.value
-        earlier = sum(one in view.unconfirmed for one in wrong)
-        if earlier == len(wrong):
-            return rank, f"{counted(earlier, 'problem')}, {UNCONFIRMED}"
-        more = f", and {earlier:,} {UNCONFIRMED}" if earlier else ""
-        return rank, f"{counted(len(wrong) - earlier, 'problem')} now{more}"
+    if problems := [finding for finding in view.findings if is_problem(finding)]:
+        rank = max(problems, key=urgency).severity.value
+        unconfirmed = sum(problem in view.unconfirmed for problem in problems)
+        if unconfirmed == len(problems):
+            return rank, f"{counted(unconfirmed, 'problem')}, {UNCONFIRMED}"
+        more = f", and {unconfirmed:,} {UNCONFIRMED}" if unconfirmed else ""
+        return rank, f"{counted(len(problems) - unconfirmed, 'problem')} now{more}"
     if reservation := _reservation(view):
         return "minor", f"No problem now, but {reservation}"
     return "well", "No problem now"
 
 
 def _reservation(view: View) -> str:
-    """Return why a page without a problem is not green; empty: it is."""
+    """Return why the headline is not green although there is no problem; empty if it is."""
     if view.unseen:
         return "not everything was visible"
     if any(_delivery_troubles(view)):
@@ -342,10 +357,10 @@ def _delivery_troubles(view: View) -> Iterator[str]:
         yield "The last heartbeat failed. The output of watch says why."
 
 
-def _mark(found: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
-    """Return the time of an event, or that in which something was wrong; None for a risk."""
+def _mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
+    """Return the chart mark of an event or a problem; None for a standing risk."""
     if is_event:
-        return Mark(f"{found.severity.value} event", end, end, found.what, found.place)
-    if is_problem(found) and found.since:
-        return Mark(found.severity.value, found.since, end, found.what, found.place)
+        return Mark(f"{finding.severity.value} event", end, end, finding.what, finding.place)
+    if is_problem(finding) and finding.since:
+        return Mark(finding.severity.value, finding.since, end, finding.what, finding.place)
     return None

@@ -14,8 +14,8 @@ from sturdis.watch.backup import ArchiveView
 from sturdis.watch.notices import Notice
 from sturdis.watch.page.charts import when
 
-MOST_LISTED = 10
-"""Restorable ranges and accidents that are listed, the newest."""
+MAX_LISTED = 10
+"""Maximum number of restorable ranges, and of losses, that the page lists."""
 
 
 def advice(do: str) -> str:
@@ -33,14 +33,18 @@ def _prose(words: str) -> str:
 
 
 def cards(
-    found: Iterable[Diagnosis], note: Callable[[Diagnosis], str], most: int | None
+    findings: Iterable[Diagnosis], note: Callable[[Diagnosis], str], limit: int | None
 ) -> Iterator[str]:
-    """Yield a card for each problem; of its queues, the first is open and `most` can be opened."""
+    """Yield an HTML card per problem: its first queue in full, and up to `limit` collapsed."""
     groups: dict[tuple[object, ...], list[Diagnosis]] = {}
-    for one in found:
-        groups.setdefault((one.id, one.severity, one.what), []).append(one)
+    for finding in findings:
+        groups.setdefault((finding.id, finding.severity, finding.what), []).append(finding)
     for first, *others in groups.values():
-        places = [shortened(place) for one in (first, *others) if (place := one.place or one.node)]
+        places = [
+            shortened(place)
+            for finding in (first, *others)
+            if (place := finding.place or finding.node)
+        ]
         title = f"{first.what}: {listed(places, 3)}" if places else first.what
         rank = first.severity.value
         yield f'<article class="{rank}"><div class="bar"><h3>{text(title)}</h3><small>'
@@ -48,60 +52,63 @@ def cards(
         yield f' · <span class="tag">{rank}</span></small></div>{_explained(first)}'
         if others:
             yield f"<details><summary>{len(others):,} more</summary>"
-            for one in others[:most]:
-                yield f"<h3>{text(one.place or one.node)} <small>{text(note(one))}</small></h3>"
-                yield _explained(one)
-            if most and others[most:]:
+            for finding in others[:limit]:
+                yield (
+                    f"<h3>{text(finding.place or finding.node)} <small>"
+                    f"{text(note(finding))}</small></h3>"
+                )
+                yield _explained(finding)
+            if limit and others[limit:]:
                 yield '<p class="dim">For any other queue, open it in the list below.</p>'
             yield "</details>"
         yield "</article>"
 
 
-def _explained(one: Diagnosis) -> str:
+def _explained(finding: Diagnosis) -> str:
     return (
-        f"<dl><dt>Seen</dt><dd>{text(one.seen)}</dd><dt>Why</dt><dd>{_prose(one.why)}</dd>"
-        f"<dt>Do</dt><dd>{advice(one.do)}</dd></dl>"
+        f"<dl><dt>Seen</dt><dd>{text(finding.seen)}</dd><dt>Why</dt><dd>{_prose(finding.why)}</dd>"
+        f"<dt>Do</dt><dd>{advice(finding.do)}</dd></dl>"
     )
 
 
-def events(notices: Sequence[Notice], most: int | None) -> Iterator[str]:
-    """Yield the restarts, failovers, flushes and losses; those of the newest round are open."""
+def events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]:
+    """Yield the HTML of restarts, failovers, flushes and losses. Older ones are collapsed."""
     rounds: dict[float, list[Diagnosis]] = {}
-    for one in reversed(notices):
-        rounds.setdefault(one.at, []).append(one.finding)
-    for number, (at, found) in enumerate(list(rounds.items())[:most]):
+    for notice in reversed(notices):
+        rounds.setdefault(notice.at, []).append(notice.finding)
+    for number, (at, findings) in enumerate(list(rounds.items())[:limit]):
         if number == 1:
             yield "<details><summary>Earlier events</summary>"
-        yield from cards(found, dict.fromkeys(found, when(at)).__getitem__, most)
+        yield from cards(findings, dict.fromkeys(findings, when(at)).__getitem__, limit)
     if len(rounds) > 1:
         yield "</details>"
 
 
 def archive(view: ArchiveView, now: float) -> Iterator[str]:
-    """Yield what can be restored, the gaps, the last proof and the accidents."""
+    """Yield the HTML of the restorable ranges, the last test restore, and recent losses."""
     yield pages.facts((("Store", view.address), *_ranges(view), *_checks(view, now)))
-    missing = [one for one in view.accidents if one.is_missing]
-    others = [one for one in view.accidents if not one.is_missing]
-    for one in (*missing, *others)[:MOST_LISTED]:
-        yield f'<article class="{"critical" if one.is_missing else "minor"}"><div class="bar">'
-        yield f"<h3>{text(one.what)}</h3><small>{when(one.at)}</small></div>"
-        yield f"<dl><dt>Do</dt><dd>{advice(one.do)}</dd></dl></article>"
-    more = []
-    if view.exports or view.chains[MOST_LISTED:]:
-        more.append(f"{PLAIN.sturdis('archive', 'list', view.address)}    lists all points")
-    if view.accidents[MOST_LISTED:] or not view.is_searched:
+    missing = [accident for accident in view.accidents if accident.is_missing]
+    others = [accident for accident in view.accidents if not accident.is_missing]
+    for accident in (*missing, *others)[:MAX_LISTED]:
+        yield f'<article class="{"critical" if accident.is_missing else "minor"}"><div class="bar">'
+        yield f"<h3>{text(accident.what)}</h3><small>{when(accident.at)}</small></div>"
+        yield f"<dl><dt>Do</dt><dd>{advice(accident.do)}</dd></dl></article>"
+    hints = []
+    if view.exports or view.chains[MAX_LISTED:]:
+        hints.append(f"{PLAIN.sturdis('archive', 'list', view.address)}    lists all points")
+    if view.accidents[MAX_LISTED:] or not view.is_searched:
         log = PLAIN.sturdis("archive", "log", view.address, "--accidents")
-        more.append(f"{log}    lists all accidents; not all are shown here")
-    yield from (f"<p>{advice(one)}</p>" for one in more)
+        hints.append(f"{log}    lists all accidents; not all are shown here")
+    yield from (f"<p>{advice(hint)}</p>" for hint in hints)
 
 
 def _ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
-    if times := [one / 1000 for one in view.exports]:
+    if times := [time_ms / 1000 for time_ms in view.exports]:
         yield "Exports", f"{len(times):,}, from {when(times[0])} to {when(times[-1])}"
         if gap := max(pairwise(times), key=lambda pair: pair[1] - pair[0], default=None):
             yield "Longest gap", _gap(*gap)
     end = None
-    for chain in view.chains[-MOST_LISTED:]:
+    for chain in view.chains[-MAX_LISTED:]:
         begin = chain.begin_ms / 1000
         if end is not None and begin > end:
             yield "Gap", _gap(end, begin)

@@ -16,8 +16,10 @@ QueueLink = Callable[[str], str]
 """Returns the markup for the name of a queue."""
 
 
-def names(activity: Mapping[str, QueueActivity], link: QueueLink, most: int | None) -> list[str]:
-    """Return the table of job names, with `most` rows; nothing if no job was counted."""
+def names(
+    activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None
+) -> list[str]:
+    """Return the HTML table of job names; empty if no job was counted."""
     entries = [
         (queue, name, jobs)
         for queue, counts in activity.items()
@@ -25,7 +27,7 @@ def names(activity: Mapping[str, QueueActivity], link: QueueLink, most: int | No
     ]
     entries.sort(key=lambda entry: (not entry[2].is_failing, -entry[2].completed - entry[2].failed))
     rows = []
-    for queue, name, jobs in entries[:most]:
+    for queue, name, jobs in entries[:max_rows]:
         title = "(name not known)" if name == UNNAMED else shortened(name)
         subject = _subject(title, link(queue), "failing" if jobs.is_failing else "")
         rows.append((subject, *_counts(jobs), _span(jobs.wait), _span(jobs.duration)))
@@ -34,13 +36,13 @@ def names(activity: Mapping[str, QueueActivity], link: QueueLink, most: int | No
 
 
 def schedulers(
-    activity: Mapping[str, QueueActivity], link: QueueLink, most: int | None, now: float
+    activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None, now: float
 ) -> list[str]:
-    """Return the table of schedulers, as for `names`."""
+    """Return the HTML table of schedulers; empty if there are none."""
     entries = [(queue, entry) for queue, counts in activity.items() for entry in counts.schedulers]
     entries.sort(key=lambda entry: (not _trouble(entry[1], now), entry[1].next_run or 0))
     rows = []
-    for queue, scheduler in entries[:most]:
+    for queue, scheduler in entries[:max_rows]:
         subject = _subject(scheduler.title, link(queue), _trouble(scheduler, now))
         last = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
         upcoming = _time(scheduler.next_run, now) if scheduler.next_run else "none"

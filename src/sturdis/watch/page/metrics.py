@@ -33,7 +33,7 @@ LAST_ROUND = Metric(
 )
 WORKERS = Metric("bullmq_workers", "gauge", "Connected workers; absent if not visible.", QUEUE)
 
-# These keep their names, so that the same alerts work, but a round measures them in its own way.
+# These keep the exporter's names, so that the same alerts work, but are measured differently.
 FINISHED = replace(RECENT, help="Jobs that were seen to finish within the last 10 minutes.")
 PARENTS = replace(
     STUCK_PARENTS, help="Parents that no child will release, in a sample; absent if not examined."
@@ -47,15 +47,23 @@ ARCHIVE_HEALTHY = replace(
 
 
 def samples(view: View, history: History) -> Iterator[Sample]:
-    """Yield the samples of a view."""
+    """Yield the Prometheus samples of the last round."""
     yield LAST_ROUND(view.at or 0)
     if view.at is None:
         return
-    # Series must be unique, and two findings may differ only in their words.
+    # Series must be unique, but two findings may have the same labels.
     yield from dict.fromkeys(
-        FINDING(1, one.id, one.severity.value, one.prefix or "", one.queue, db, one.node)
-        for one in view.findings
-        for db in ["" if one.db is None else str(one.db)]
+        FINDING(
+            1,
+            finding.id,
+            finding.severity.value,
+            finding.prefix or "",
+            finding.queue,
+            db,
+            finding.node,
+        )
+        for finding in view.findings
+        for db in ["" if finding.db is None else str(finding.db)]
     )
     yield from _of_server(view)
     yield from _of_archive(view)
@@ -64,7 +72,7 @@ def samples(view: View, history: History) -> Iterator[Sample]:
 
 def _of_server(view: View) -> Iterator[Sample]:
     if (info := view.gauges.info) is not None:
-        yield from server.samples(info, databases=1)  # how many others it has is not known
+        yield from server.samples(info, databases=1)  # the `databases` setting is unknown
     elif view.gauges.is_up is not None:
         yield server.UP(int(view.gauges.is_up))
 
@@ -74,7 +82,7 @@ def _of_archive(view: View) -> Iterator[Sample]:
         return
     if (has_problem := view.gauges.has_archive_problem) is not None:
         yield ARCHIVE_HEALTHY(int(not has_problem))
-    ends = (*(one.end_ms for one in stored.chains if not one.problems), *stored.exports)
+    ends = (*(chain.end_ms for chain in stored.chains if not chain.problems), *stored.exports)
     if ends:
         yield archive.ARCHIVE_STORED(max(ends) / 1000)
     if stored.proof and not stored.proof.differences:
@@ -82,25 +90,25 @@ def _of_archive(view: View) -> Iterator[Sample]:
 
 
 def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
-    # These have no label for the database, so of equal names the target's own is served.
-    own_last = sorted(view.snapshots, key=lambda one: one.queue.db is None)
-    unique = {one.queue.base: one for one in own_last}.values()
-    served = sorted(unique, key=lambda one: -unfinished(one.counts))[:MOST_QUEUES]
+    # Queue metrics have no `db` label. If a name is in several databases, the target's wins.
+    own_last = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
+    unique = {snapshot.queue.base: snapshot for snapshot in own_last}.values()
+    served = sorted(unique, key=lambda snapshot: -unfinished(snapshot.counts))[:MOST_QUEUES]
     try:
         finished = history.finished(at - RECENT_SECONDS)
     except OutputError:  # the watcher warns of it
         finished = {}
-    for one in sorted(served, key=lambda one: one.queue.base):
-        place, labels = str(one.queue), (one.queue.prefix, one.queue.name)
-        yield from state_samples(one, int(1000 * at))
-        if counts := finished.get(place):
+    for snapshot in sorted(served, key=lambda snapshot: snapshot.queue.base):
+        name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)
+        yield from state_samples(snapshot, int(1000 * at))
+        if counts := finished.get(name):
             yield FINISHED(counts[0], *labels, "completed")
             yield FINISHED(counts[1], *labels, "failed")
-        if (parents := view.gauges.stuck_parents.get(one.queue)) is not None:
+        if (parents := view.gauges.stuck_parents.get(snapshot.queue)) is not None:
             yield PARENTS(parents, *labels)
-        if (schedulers := view.gauges.dead_schedulers.get(one.queue)) is not None:
+        if (schedulers := view.gauges.dead_schedulers.get(snapshot.queue)) is not None:
             yield SCHEDULERS(schedulers, *labels)
-        if (workers := view.queues[place].workers) is not None:
+        if (workers := view.queues[name].workers) is not None:
             yield WORKERS(workers, *labels)
     if coverage := view.coverage:
         unsearched = max(0, coverage.keys - coverage.keys_searched)

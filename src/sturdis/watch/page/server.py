@@ -31,10 +31,10 @@ PAGE_HEADERS = {
 
 
 class Page(AbstractContextManager["Page"]):
-    """Listens from construction, and answers in threads within the block.
+    """The page's HTTP server. It binds when constructed, and serves inside the `with` block.
 
     Args:
-        watcher: Whose view and history are shown. A request sends nothing to its server.
+        watcher: The source of the data. A request never causes a command to Redis.
         host: A name or an address of this machine.
         port: 0 takes a free one.
         password: For HTTP Basic, with any user name.
@@ -97,10 +97,10 @@ class _Server(MetricsServer):
         self._renderer.shutdown(cancel_futures=True)
 
     def refusal(self, headers: Message) -> Response | None:
-        # A foreign name that leads here gets no password from the browser, so any host is safe.
+        # A password defeats DNS rebinding, so the Host header is checked only without one.
         if self._password and not _has_password(headers, self._password):
-            asks = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
-            return Response(HTTPStatus.UNAUTHORIZED, b"the page needs its password\n", asks)
+            challenge = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
+            return Response(HTTPStatus.UNAUTHORIZED, b"the page needs its password\n", challenge)
         if not self._password and not is_local(headers.get("Host", "")):
             why = f"the page is at 127.0.0.1; under another name it needs {PASSWORD_VARIABLE}\n"
             return Response(HTTPStatus.MISDIRECTED_REQUEST, why.encode())

@@ -36,24 +36,24 @@ def examined(
     """
     began = time.time()
     with Routine(repeats=False).round() as masters:
-        found = examine()
-    seen = Round(began, time.time(), found, masters)
+        diagnoses = examine()
+    round_ = Round(began, time.time(), diagnoses, masters)
     archive, history = None, None
     with suppress(SturdisError, OSError):  # the findings are of use without the rest
         if target := pinned(request, spec) if request else None:
             if store := store or target.archive:
-                archive = backup.view(target.advice(store), target.key_files, seen.at)
+                archive = backup.view(target.advice(store), target.key_files, round_.at)
             path = default_folder(target.name) / "history.db"
             history = History(path, EVERY) if path.is_file() else None
     view = View(
-        found.target,
+        diagnoses.target,
         EVERY,
-        seen.at,
-        findings=found.found,
-        unseen=[one.reason for one in found.unseen],
-        queues=figures_of(seen, Baseline()),
-        counts={name: queue.after.counts for name, queue in seen.queues.items()},
-        memory=memory_of(seen),
+        round_.at,
+        findings=diagnoses.found,
+        unseen=[unseen.reason for unseen in diagnoses.unseen],
+        queues=figures_of(round_, Baseline()),
+        counts={name: queue.after.counts for name, queue in round_.queues.items()},
+        memory=memory_of(round_),
         archive=archive,
     )
-    return found, content.page(view, history, seen.at)
+    return diagnoses, content.page(view, history, round_.at)

@@ -1,4 +1,4 @@
-"""What the page adds to the shared look, and the policy that allows only this style."""
+"""The page's CSS, and the Content-Security-Policy that allows only this style sheet."""
 
 import base64
 import hashlib
