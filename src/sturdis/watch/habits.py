@@ -373,11 +373,8 @@ class Lives(Struct, omit_defaults=True):
         # On-demand workers keep exiting, but without abandoning a job.
         is_graceful = now - self.last_abandoned >= max(LOOP_ROUNDS * every, LOOP_SECONDS)
         has_worked = last_completed > (self.last_abandoned if is_graceful else self.last_end)
-        if (
-            self.looping_since is not None
-            and has_worked
-            and (is_graceful or (is_calm and self.workers))
-        ):
+        is_stable = is_graceful or (is_calm and self.workers)
+        if self.looping_since is not None and has_worked and is_stable:
             self.looping_since, self.short_lives, self.stalls = None, [], []
 
     def may_be_looping(self, now: float, every: float) -> bool:

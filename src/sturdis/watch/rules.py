@@ -265,9 +265,8 @@ def _failures(runs: Runs) -> str:
 def _any_failure(case: Case) -> Iterator[Diagnosis]:
     record, total = case.record, case.record.total
     age = case.now - (total.last_failed or 0)
-    is_cured = "jobs.failed" in case.told and (total.last_completed or 0) >= (
-        total.last_failed or 0
-    )
+    has_completed_since = (total.last_completed or 0) >= (total.last_failed or 0)
+    is_cured = "jobs.failed" in case.told and has_completed_since
     is_old = (total.last_failed or 0) < record.watched_since - HOUR or age > LAPSE_SECONDS
     if is_old and record.untold_failures:
         case.lapsed.add("jobs.failed")

@@ -200,9 +200,8 @@ class Tally:
             # Some releases also write `prev` failed between two attempts of an active job.
             if failed or (event.fields.get(b"prev") == b"failed" and job.started is None):
                 self._note_retry(job_id, failed)
-            elif (
-                not event.fields and job.ready is None and job.started is None
-            ):  # Bull has no `added`
+            elif not event.fields and job.ready is None and job.started is None:
+                # Bull has no `added` event.
                 self._arrive(job_id, at)
             job.ready, job.started = at, None
         elif event.kind == "active":

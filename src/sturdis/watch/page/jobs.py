@@ -77,9 +77,8 @@ def _span(seconds: float | None) -> str:
 
 def _time(at: float, now: float) -> str:
     distance = lasting(abs(now - at))
-    return (
-        f'<span title="{when(at)} UTC">{f"in {distance}" if at > now else f"{distance} ago"}</span>'
-    )
+    relative = f"in {distance}" if at > now else f"{distance} ago"
+    return f'<span title="{when(at)} UTC">{relative}</span>'
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:

@@ -52,19 +52,12 @@ def samples(view: View, history: History) -> Iterator[Sample]:
     if view.at is None:
         return
     # Series must be unique, but two findings may have the same labels.
-    yield from dict.fromkeys(
-        FINDING(
-            1,
-            finding.id,
-            finding.severity.value,
-            finding.prefix or "",
-            finding.queue,
-            db,
-            finding.node,
-        )
-        for finding in view.findings
-        for db in ["" if finding.db is None else str(finding.db)]
-    )
+    series = []
+    for finding in view.findings:
+        db = "" if finding.db is None else str(finding.db)
+        location = finding.prefix or "", finding.queue, db, finding.node
+        series.append(FINDING(1, finding.id, finding.severity.value, *location))
+    yield from dict.fromkeys(series)
     yield from _of_server(view)
     yield from _of_archive(view)
     yield from _of_queues(view, history, view.at)
