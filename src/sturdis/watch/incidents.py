@@ -45,7 +45,7 @@ def holding(findings: Iterable[Tracked]) -> set[str]:
     names = set()
     for tracked in findings:
         if tracked.is_open:
-            levels = {tracked.told, urgency(tracked.finding)} - {0}
+            levels = {tracked.notified_urgency, urgency(tracked.finding)} - {0}
             names |= {_incident(tracked.finding, level) for level in levels}
             names.add(f"{_FORMER} {tracked.finding.id}")
     return names
@@ -64,5 +64,5 @@ def key(target: str, deployment: str, incident: str) -> str:
 
 def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:
     """Return the keys of incidents left open by an earlier release, which did not store them."""
-    ids = {tracked.finding.id for tracked in findings if tracked.told in LEVELS}
+    ids = {tracked.finding.id for tracked in findings if tracked.notified_urgency in LEVELS}
     return {f"{_FORMER} {name}": digest(f"{target} {name} 0") for name in ids}

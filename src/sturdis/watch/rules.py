@@ -56,7 +56,7 @@ class Case:
     now: float
     every: float
     commands: Commands
-    told: Mapping[str, Diagnosis]
+    notified: Mapping[str, Diagnosis]
     """The queue's open findings that have been notified, by id."""
     is_server_stopped: bool = False
     lapsed: set[str] = field(default_factory=set)
@@ -81,7 +81,7 @@ def _is_relevant(finding: Diagnosis, case: Case) -> bool:
     if finding.id == "jobs.failed":
         return False  # `_any_failure` reports this from the events instead
     history, watched = case.queue.history, case.now - case.record.watched_since
-    is_open = finding.id in case.told
+    is_open = finding.id in case.notified
     if history and not is_open and is_past(finding.id, history, watched, case.every):
         return False
     if finding.id == "jobs.absent":
@@ -90,7 +90,7 @@ def _is_relevant(finding: Diagnosis, case: Case) -> bool:
             for name, span in case.queue.expected.runs_every.items()
             if expected.job_named(name) in finding.subjects
         )
-    if finding.id == "jobs.overlong" and finding.id not in case.told:
+    if finding.id == "jobs.overlong" and finding.id not in case.notified:
         accepted = case.queue.expected.accepted_wait or shortest_late_wait(case.every)
         return case.activity.wait > accepted or case.now - (finding.since or 0) >= OVERLONG_SECONDS
     # ignore the traces of a crash loop that has ended
@@ -124,21 +124,21 @@ def _with_failures(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
     if record.missed_failures and not any(runs.failing for runs in _all_runs(record)):
         record.last_name_failing = case.now  # `_missed_failures` reports them as past
     general = {finding.id for finding in findings} & expected.EXPLAINS_A_FAILURE
-    is_notified = not expected.EXPLAINS_A_FAILURE.isdisjoint(case.told)
+    is_notified = not expected.EXPLAINS_A_FAILURE.isdisjoint(case.notified)
     if is_notified:
         record.untold_failures = 0
-    if specific and NAME_FAILING not in case.told:
+    if specific and NAME_FAILING not in case.notified:
         others_complete = (record.total.last_completed or 0) > (specific.since or 0)
         if is_notified or general - {"jobs.failing"} or (general and not others_complete):
             # After an outage, a rare job is not still failing just because it has not run since.
             for runs in _all_runs(record):
                 runs.excuse()
             return findings
-    if specific or NAME_FAILING in case.told:
+    if specific or NAME_FAILING in case.notified:
         record.untold_failures = 0
         record.last_name_failing = case.now
     if (
-        "jobs.failing" not in case.told
+        "jobs.failing" not in case.notified
         and (record.total.last_failed or case.now) <= record.last_name_failing
     ):
         findings = [finding for finding in findings if finding.id != "jobs.failing"]
@@ -158,11 +158,13 @@ def _since_last_outage(finding: Diagnosis, total: Runs) -> Diagnosis:
 def _missed_failures(findings: Sequence[Diagnosis], case: Case) -> Iterator[Diagnosis]:
     """Yield an event for failures while `watch` was not running, unless a finding covers them."""
     missed = case.record.missed_failures
-    for finding_id in ABOUT_FAILURES & case.told.keys():
-        notified_names = case.told[finding_id].job_names
+    for finding_id in ABOUT_FAILURES & case.notified.keys():
+        notified_names = case.notified[finding_id].job_names
         for name in (*notified_names, ALL_NAMES) if notified_names else [*missed]:
             missed.pop(name, None)
-    if any(finding.id in ABOUT_FAILURES and finding.id not in case.told for finding in findings):
+    if any(
+        finding.id in ABOUT_FAILURES and finding.id not in case.notified for finding in findings
+    ):
         return  # wait to see whether that finding gets notified
     case.record.missed_failures = {}
     unretried = {name: failing.failed - failing.retried for name, failing in missed.items()}
@@ -266,7 +268,7 @@ def _any_failure(case: Case) -> Iterator[Diagnosis]:
     record, total = case.record, case.record.total
     age = case.now - (total.last_failed or 0)
     has_completed_since = (total.last_completed or 0) >= (total.last_failed or 0)
-    is_cured = "jobs.failed" in case.told and has_completed_since
+    is_cured = "jobs.failed" in case.notified and has_completed_since
     is_old = (total.last_failed or 0) < record.watched_since - HOUR or age > LAPSE_SECONDS
     if is_old and record.untold_failures:
         case.lapsed.add("jobs.failed")
@@ -285,11 +287,11 @@ def _with_lateness(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
         return findings
     causes = (*expected.EXPLAINS_A_WAIT, "jobs.overlong")
     if case.is_server_stopped or any(finding.id.startswith(causes) for finding in others):
-        backlog.is_explained = backlog.is_explained or "queue.backlog" not in case.told
+        backlog.is_explained = backlog.is_explained or "queue.backlog" not in case.notified
         return findings
     has_backlog = len(others) < len(findings)
     is_late = accepted is None and backlog.is_late and not backlog.is_explained
-    if not (has_backlog or is_late or ("queue.backlog" in case.told and accepted is None)):
+    if not (has_backlog or is_late or ("queue.backlog" in case.notified and accepted is None)):
         return findings
     late = _late(case, backlog.since)
     if has_backlog and not (is_late or _slow_jobs(case.record)):
@@ -367,7 +369,9 @@ def _with_absent(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
     record = case.record
     from_doctor = {finding.subjects: finding for finding in findings if finding.id == "jobs.absent"}
     findings = [finding for finding in findings if finding.id != "jobs.absent"]
-    notified_subjects = case.told["jobs.absent"].subjects if "jobs.absent" in case.told else ()
+    notified_subjects = (
+        case.notified["jobs.absent"].subjects if "jobs.absent" in case.notified else ()
+    )
     job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
     for name, span in case.queue.expected.runs_every.items():
         subject = expected.job_named(name)
@@ -442,7 +446,7 @@ def _producer_stopped(case: Case) -> Iterator[Diagnosis]:
         case.lapsed.add(PRODUCER_STOPPED)
         record.arrivals = Arrivals(last=arrivals.last)
         return
-    if PRODUCER_STOPPED not in case.told:
+    if PRODUCER_STOPPED not in case.notified:
         if case.is_server_stopped:
             record.visible_since = case.now
         is_young = record.is_new and arrivals.last - record.watched_since < DAY
@@ -480,7 +484,7 @@ def _with_crashes(findings: list[Diagnosis], case: Case) -> list[Diagnosis]:
     record, lives = case.record, case.record.lives
     others = [finding for finding in findings if finding.id not in SYMPTOMS_OF_CRASHES]
     notified_symptoms = [
-        finding for name, finding in case.told.items() if name in SYMPTOMS_OF_CRASHES
+        finding for name, finding in case.notified.items() if name in SYMPTOMS_OF_CRASHES
     ]
     if lives.looping_since is None:
         return (

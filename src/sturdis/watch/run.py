@@ -231,7 +231,9 @@ class Watcher(AbstractContextManager["Watcher"]):
             self._every,
             round_.at,
             findings=[entry.finding for entry in open_findings],
-            unconfirmed=frozenset(entry.finding for entry in open_findings if not entry.held),
+            unconfirmed=frozenset(
+                entry.finding for entry in open_findings if not entry.consecutive_rounds
+            ),
             unseen=[unseen.reason for unseen in accept(round_.diagnoses, self._rules).unseen],
             queues=figures,
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
@@ -253,9 +255,13 @@ class Watcher(AbstractContextManager["Watcher"]):
 
     def _examine(self) -> Round:
         began, settings = time.time(), self._settings
-        tracked = (entry for entry in self._state.findings.values() if entry.held or entry.told)
+        tracked = (
+            entry
+            for entry in self._state.findings.values()
+            if entry.consecutive_rounds or entry.notified_urgency
+        )
         is_survey = self._observer.begin_round(
-            (entry.finding, bool(entry.told)) for entry in tracked
+            (entry.finding, bool(entry.notified_urgency)) for entry in tracked
         )
         try:
             with self._routine.round(is_survey=is_survey) as masters:
@@ -297,15 +303,12 @@ class Watcher(AbstractContextManager["Watcher"]):
         commands = self._target.commands
         visibility = sight.compare(state.sight, round_, commands, has_store=bool(self._archive))
         state.sight = visibility.sight
-        current = [
-            issue
-            for issue in (
-                *round_.diagnoses.found,
-                *visibility.findings,
-                *self._dispatcher.findings(),
-            )
-            if not self._is_accepted(issue) and not (issue.id == "keys.flushed" and has_sent_flush)
-        ]
+        detected = (*round_.diagnoses.found, *visibility.findings, *self._dispatcher.findings())
+        current = []
+        for finding in detected:
+            is_repeat = finding.id == "keys.flushed" and has_sent_flush
+            if not self._is_accepted(finding) and not is_repeat:
+                current.append(finding)
         state.findings, updates = tracking.advance(
             {key: old for key, old in state.findings.items() if not self._is_accepted(old.finding)},
             replace(round_, lapsed=round_.lapsed | visibility.lapsed),

@@ -70,7 +70,7 @@ def catch_up(
         if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):
             ends[key] = notice
     for key, tracked in findings.items():
-        if tracked.told and (key in is_new or is_problem(tracked.finding)):
+        if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
             kind: Kind = "problem" if key in is_new else "reminder"
             notices.append(
                 Notice(kind if is_problem(tracked.finding) else "risk", at, tracked.finding)

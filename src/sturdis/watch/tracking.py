@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.commands import PLAIN, Commands
@@ -52,19 +52,22 @@ BACKLOG = "queue.backlog"
 
 
 class Tracked(Struct, frozen=True):
-    """A finding and its notification state across rounds."""
+    """A finding and its notification state across rounds.
+
+    A field's `name` is its key in `state.json`, which must not change.
+    """
 
     finding: Diagnosis
     """The finding as it was last detected, with `since` set."""
     blind_spots: frozenset[str] = frozenset()
     """Blind spots that do not prevent its resolution, since it was detected despite them."""
-    held: int = 0
+    consecutive_rounds: int = field(default=0, name="held")
     """Consecutive rounds that detected it with the same urgency; 0 if the last one did not."""
     absent: int = 0
     """The number of rounds that have ruled it out since it was last detected."""
-    told: int = 0
+    notified_urgency: int = field(default=0, name="told")
     """The highest `urgency` that was notified; 0 before that, and after its resolution."""
-    told_at: float = 0.0
+    notified_at: float = field(default=0.0, name="told_at")
     ends: int = 0
     """How often it has been resolved, as a measure of flapping."""
     seen_at: float = 0.0
@@ -77,7 +80,7 @@ class Tracked(Struct, frozen=True):
     """The outcomes of its queue's jobs while it has been open."""
     has_lapsed: bool = False
     """Whether it expired with age, without being fixed."""
-    told_subjects: Mapping[str, int] = {}
+    notified_subjects: Mapping[str, int] = field(default_factory=dict, name="told_subjects")
     """The job names and schedulers already notified, each with its consecutive absent rounds."""
     new_subjects: tuple[str, ...] = ()
     """The job names and schedulers that two rounds have confirmed, but no message has named."""
@@ -85,7 +88,7 @@ class Tracked(Struct, frozen=True):
     @property
     def is_open(self) -> bool:
         """Whether the last round detected it, or it was notified and is not yet resolved."""
-        return bool(self.held or self.told)
+        return bool(self.consecutive_rounds or self.notified_urgency)
 
     @property
     def hold(self) -> int:
@@ -111,7 +114,7 @@ def advance(
         tracked: The findings before it.
         round_: The round.
         findings: Its findings that are not accepted, the worst first.
-        repeat_seconds: Time after which a critical finding is told again.
+        repeat_seconds: Time after which a critical finding is sent again.
         emptied: The queues that have lost jobs since the round before.
         commands: Builds the retry commands in resolutions.
     """
@@ -124,7 +127,7 @@ def advance(
             entry = _after_detection(tracked.get(key), current[key], round_)
             if kind := _notice_due(entry, round_.at, repeat_seconds):
                 note = _remark(entry, round_)
-                is_escalation = bool(entry.told) and kind != "reminder"
+                is_escalation = bool(entry.notified_urgency) and kind != "reminder"
                 notices.append(
                     Notice(kind, round_.at, entry.finding, note, is_escalation=is_escalation)
                 )
@@ -133,12 +136,12 @@ def advance(
             entry = _after_absence(tracked[key], round_, is_reported=key in current)
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
-            if entry and entry.told and entry.absent >= entry.hold:
+            if entry and entry.notified_urgency and entry.absent >= entry.hold:
                 notices.append(_resolution(entry, round_, recovered, commands))
-                entry = replace(entry, told=0, absent=0, ends=entry.ends + 1, toll=None)
+                entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
         if entry:
             after[key] = entry
-    still_open = [other.finding for other in after.values() if other.told]
+    still_open = [other.finding for other in after.values() if other.notified_urgency]
     return after, [_with_open_problems(notice, still_open) for notice in notices]
 
 
@@ -151,7 +154,11 @@ def _current(
         key = key_of(finding)
         current[key] = _merged(current[key], finding) if key in current else finding
     for key, before in tracked.items():
-        if key not in current and before.told and (backlog := _lasting_backlog(before, round_)):
+        if (
+            key not in current
+            and before.notified_urgency
+            and (backlog := _lasting_backlog(before, round_))
+        ):
             current[key] = backlog
     return current
 
@@ -190,9 +197,12 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
 def _mark_notified(tracked: Tracked, now: float) -> Tracked:
     return replace(
         tracked,
-        told=max(tracked.told, urgency(tracked.finding)),
-        told_at=now,
-        told_subjects={**tracked.told_subjects, **dict.fromkeys(tracked.finding.subjects, 0)},
+        notified_urgency=max(tracked.notified_urgency, urgency(tracked.finding)),
+        notified_at=now,
+        notified_subjects={
+            **tracked.notified_subjects,
+            **dict.fromkeys(tracked.finding.subjects, 0),
+        },
         new_subjects=(),
     )
 
@@ -213,13 +223,19 @@ def _lasting_backlog(tracked: Tracked, round_: Round) -> Diagnosis | None:
 def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
     """Return whether a finding stays open only because rounds check a sample of the keys."""
     spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
-    return bool(tracked.told and not tracked.held and spots and spots <= SAMPLED)
+    return bool(
+        tracked.notified_urgency and not tracked.consecutive_rounds and spots and spots <= SAMPLED
+    )
 
 
 def _recovered(tracked: Tracked, round_: Round) -> Recovery | None:
     """Return the evidence that a finding is over although doctor still reports it, or None."""
     # A new finding is always sent first: in a busy queue, successes follow every failure at once.
-    recovered = None if tracked.held and not tracked.told else _recovery(tracked.finding, round_)
+    recovered = (
+        None
+        if tracked.consecutive_rounds and not tracked.notified_urgency
+        else _recovery(tracked.finding, round_)
+    )
     return recovered if recovered and round_.at - recovered.seconds <= tracked.seen_at else None
 
 
@@ -230,9 +246,9 @@ def _recovery(finding: Diagnosis, round_: Round) -> Recovery | None:
 
 def _remark(tracked: Tracked, round_: Round) -> str:
     """Return the note to send with a finding: it flaps, has spread, or may be over already."""
-    if tracked.ends and not tracked.told:
+    if tracked.ends and not tracked.notified_urgency:
         return FLAPS.format(tracked.hold)
-    if tracked.told and tracked.new_subjects:
+    if tracked.notified_urgency and tracked.new_subjects:
         return ALSO.format(listed(tracked.new_subjects, SUBJECTS_NAMED))
     recovered = _recovery(tracked.finding, round_)
     return (
@@ -270,38 +286,40 @@ def _resolution_note(tracked: Tracked, recovered: Recovery | None) -> str:
 def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
     before = before or Tracked(finding)
     since = before.finding.since if before.is_open else finding.since
-    is_same = not before.told or urgency(before.finding) == urgency(finding)
+    is_same = not before.notified_urgency or urgency(before.finding) == urgency(finding)
     # A flapping subject is notified again only after a long absence.
     notified_subjects = {
         subject: 0 if subject in finding.subjects else absent + 1
-        for subject, absent in before.told_subjects.items()
-        if before.told and absent < FLAPPING_HOLD
+        for subject, absent in before.notified_subjects.items()
+        if before.notified_urgency and absent < FLAPPING_HOLD
     }
-    confirmed = set(before.finding.subjects if before.held else ()) - notified_subjects.keys()
+    confirmed = (
+        set(before.finding.subjects if before.consecutive_rounds else ()) - notified_subjects.keys()
+    )
     return replace(
         before,
         finding=replace(finding, since=since or round_.at),
         blind_spots=round_.harmless_spots(finding),
-        held=before.held + 1 if is_same else 1,
+        consecutive_rounds=before.consecutive_rounds + 1 if is_same else 1,
         absent=0,
         seen_at=round_.at,
         is_deleted=False,
         is_cured=False,
         toll=aftermath.with_round(before.toll if before.is_open else None, finding, round_),
         has_lapsed=False,
-        told_subjects=notified_subjects,
+        notified_subjects=notified_subjects,
         new_subjects=tuple(subject for subject in finding.subjects if subject in confirmed),
     )
 
 
 def _notice_due(tracked: Tracked, now: float, repeat_seconds: float) -> Kind | None:
     finding = tracked.finding
-    if tracked.held < HOLD:
+    if tracked.consecutive_rounds < HOLD:
         return None
-    if urgency(finding) > tracked.told or tracked.new_subjects:
+    if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
         return "problem" if is_problem(finding) else "risk"
     is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
-    return "reminder" if is_critical and now - tracked.told_at >= repeat_seconds else None
+    return "reminder" if is_critical and now - tracked.notified_at >= repeat_seconds else None
 
 
 def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tracked | None:
@@ -309,13 +327,17 @@ def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tra
 
     `is_reported` means that doctor still reports it, but only from old jobs.
     """
-    if not tracked.told:
+    if not tracked.notified_urgency:
         # Remember it while old jobs may still show it, or they would be sent as a new problem.
         may_have_traces = is_reported or not round_.rules_out(tracked.finding, tracked.blind_spots)
         if may_have_traces and tracked.absent >= REMEMBERED:
             return replace(tracked, ends=0)
         is_remembered = tracked.ends and tracked.absent < REMEMBERED
-        return replace(tracked, held=0, absent=tracked.absent + 1) if is_remembered else None
+        return (
+            replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
+            if is_remembered
+            else None
+        )
     is_ruled_out = is_reported or round_.rules_out(tracked.finding, tracked.blind_spots)
     # after a full check, sampling rounds may confirm the end
     if is_ruled_out and round_.has_all_keys:
@@ -333,7 +355,7 @@ def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tra
         is_ruled_out = is_ruled_out and (tracked.is_cured or not has_work)
     return replace(
         tracked,
-        held=0,
+        consecutive_rounds=0,
         absent=tracked.absent + is_ruled_out,
         toll=aftermath.with_round(tracked.toll, tracked.finding, round_),
         has_lapsed=tracked.has_lapsed
