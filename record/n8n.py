@@ -36,6 +36,7 @@ ENVIRONMENT = {
     "N8N_DIAGNOSTICS_ENABLED": "false",
     "N8N_VERSION_NOTIFICATIONS_ENABLED": "false",
     "N8N_TEMPLATES_ENABLED": "false",
+    "N8N_DISABLED_MODULES": "mcp-registry",  # It calls an outside service at the start.
     "N8N_COMMUNITY_PACKAGES_ENABLED": "false",
     "N8N_LICENSE_AUTO_RENEW_ENABLED": "false",
     "OFFLOAD_MANUAL_EXECUTIONS_TO_WORKERS": "true",
