@@ -20,7 +20,7 @@ LONGEST_HISTORY = 1000
 
 BEFORE_SECRETS = (
     "auth", "auth2", "masterauth", "masteruser", "requirepass", "setuser", "tls-key-file-pass",
-    "tls-client-key-file-pass",
+    "tls-client-key-file-pass", "primaryauth", "primaryuser", "auth-pass", "sentinel-pass",
 )  # fmt: skip
 """A line with one of these words may contain a password, and is kept out of the history."""
 
