@@ -122,7 +122,7 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         done = sturdis(*advice[1:], "--dry-run", "--yes")
         status, printed = done.returncode, done.stdout
         assert (status, same.exists()) == (1, True)
-        assert "jobs that only it has: bull:mails 2 (waiting)" in printed
+        assert " stays\n  jobs that only it has: bull:mails 2 (waiting)" in printed
         assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)
         status, printed = doctor(data, "--yes", "--json")
     assert [one["removed"] for one in json.loads(printed)["copies"]] == [True, False]

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis import system
+from sturdis.bullmq.text import escaped
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import shown_meanwhile
@@ -100,9 +101,9 @@ def _text(copy: "Compared") -> str:
         lines.append(f"keys that differ on the master: {_first_names(_keys(copy))}")
     if copy.unknown:
         lines.append(f"unknown: {copy.unknown}")
-    return "\n  ".join(map(printable, lines))
+    return "\n  ".join(map(escaped, lines))
 
 
 def _first_names(names: Sequence[str]) -> str:
     more = f", and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
-    return ", ".join(names[:SHOWN]) + more
+    return ", ".join(map(printable, names[:SHOWN])) + more
