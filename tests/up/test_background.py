@@ -17,7 +17,8 @@ def test_background_up_is_found_and_stopped(tmp_path):
     none = sturdis("status", env=environ)
     assert (none.returncode, none.stdout[:18]) == (1, "nothing is running")
     folder = ("--data", str(tmp_path / "data"), "--server", "embedded")
-    started = sturdis("up", "-d", *FREE, *folder, env=environ)
+    backup = ("--archive", str(tmp_path / "backup"), "--keep", "1d")
+    started = sturdis("up", "-d", *FREE, *folder, *backup, env=environ)
     assert started.returncode == 0, started
     assert len(started.stdout.splitlines()) < 24
     assert "sturdis down" in started.stdout

@@ -195,7 +195,9 @@ def _typed_options() -> Iterator[str]:
         is_typed = ctx.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
         if is_typed and value is not None and option.name not in ("detach", "command_line"):
             for item in value if option.multiple else (value,):
-                yield from (option.opts[0],) if item is True else (option.opts[0], str(item))
+                yield option.opts[0]
+                if item is not True:
+                    yield f"{item:f}s" if option.type is AGE else str(item)
 
 
 def _detached(output: Output, page: int | None) -> int:
