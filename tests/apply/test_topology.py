@@ -248,3 +248,12 @@ def test_a_hand_over_ends_however_it_is_cut_and_marks_only_what_can_no_longer_ch
         if chance.random() < 0.1 and not any(one.is_suspended for one in found):
             found = group(chance.randrange(3))  # a failover of the sentinels' own
     pytest.fail(f"it does not end: {found}")
+
+
+@pytest.mark.parametrize("to_plain", [True, False])
+def test_refuses_to_change_profile_and_topology_at_once(to_plain):
+    plain = Spec(access=ACCESS, profile="plain")
+    running_spec, wanted = (THREE, plain) if to_plain else (plain, THREE)
+    with pytest.raises(SturdisError) as refusal:
+        steps_of(wanted, facts_of(running_spec, wanted))
+    assert "first deploy profile: full with topology: single" in refusal.value.do

@@ -16,11 +16,12 @@ pytestmark = pytest.mark.tier("helm")
 KEYS = ("password", "exporter-password", "sturdis-password")
 
 
+@pytest.mark.parametrize("profile", ["full", "plain"])
 def test_a_release_with_values_passes_verify_and_grows_as_the_refusal_says(
-    cluster, namespace, tmp_path
+    cluster, namespace, tmp_path, profile
 ):
     release, spec = Growing(cluster, namespace, tmp_path), tmp_path / "sturdis.yaml"
-    environments = {"prod": {"persistence": {"fsync": "always"}}}
+    environments = {"prod": {"profile": profile, "persistence": {"fsync": "always"}}}
     spec.write_text(json.dumps({"namespace": namespace, "environments": environments}))
     rendered = release.sturdis("render", "--helm", "--spec", str(spec), "-o", str(tmp_path))
     assert rendered.returncode == 0, rendered.stderr

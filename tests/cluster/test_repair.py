@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests import matrix
+from tests.cluster.diagnosed import doctor
 from tests.cluster.drills.faulty import NAME, Faulty, faulty
 from tests.cluster.machine.places import ROOT
 from tests.support.servers import wait_until
@@ -52,11 +53,18 @@ def typed(block: str, folder: Path, redis: Faulty) -> None:
     assert done.returncode == 0, f"{block}\n{done.stdout}{done.stderr}"
 
 
-def test_a_damaged_file_on_a_claim_is_mended_as_documented(cluster, tmp_path, tell):
+@pytest.mark.parametrize(
+    ("profile", "logged"),
+    [("full", "sturdis repair"), ("plain", "reading the append only file")],
+    ids=["full", "plain"],
+)
+def test_a_damaged_file_on_a_claim_is_mended_as_documented(
+    cluster, tmp_path, tell, profile, logged
+):
     examples = tmp_path / "examples"
     examples.mkdir()
     pod = (ROOT / "examples/repair-pod.yaml").read_text()
-    with faulty(cluster, tmp_path, namespace="redis") as redis:
+    with faulty(cluster, tmp_path, f"profile: {profile}\n", namespace="redis") as redis:
         image = redis.deployed.get("pod", NAME)["spec"]["containers"][0]["image"]
         named = re.sub(r"image: redis:\S+", f"image: {image}", pod)
         (examples / "repair-pod.yaml").write_text(named)
@@ -64,7 +72,8 @@ def test_a_damaged_file_on_a_claim_is_mended_as_documented(cluster, tmp_path, te
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", sets)
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", DAMAGE)
         redis.deployed.kubectl("delete", "pod", NAME)
-        wait_until(lambda: "sturdis repair" in refusal(redis), "the start is refused", seconds=90)
+        wait_until(lambda: logged in refusal(redis), "the start is refused", seconds=90)
+        wait_until(lambda: "sturdis repair" in doctor(redis.deployed).told, "doctor's advice")
         for block in blocks():
             typed(block, tmp_path, redis)
         cluster.wait_ready("redis", NAME)

@@ -63,9 +63,10 @@ await queue.add('greet', { word: 'hello' });
 """
 
 
-def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path):
+@pytest.mark.parametrize("profile", ["plain", "full"])
+def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
     repository, shell = gitops.repository(tmp_path), Shell(cluster)
-    commit = repository.commit(SPEC)
+    commit = repository.commit(f"{SPEC}profile: {profile}\n")
     application = gitops.Application(cluster, "redis")
     with argocd.running(), cluster.namespace("redis", create=False):
         try:

@@ -269,3 +269,21 @@ def undo_a_flush(docker, model):
     assert docker.run(model, "redis", "sh", "-c", flush).stdout == "OK\n"
     wait_until(lambda: "FLUSHALL" in tools(*log).upper(), "the archived flush")
     tools(*restore, "--no-pause", "--yes")
+
+
+@pytest.mark.tier("sandbox")
+def test_the_jobs_survive_both_changes_of_profile(tmp_path):
+    spec = CLOSED | {"engine": ARCHIVED["engine"]}
+    with engine(tmp_path / "docker") as docker:
+        for turn, profile in enumerate(("plain", "full", "plain"), 1):
+            rendered = render(tmp_path / "stack", spec | {"profile": profile}, **VARIABLES)
+            assert rendered.returncode == 0, rendered.stderr
+            model = project(tmp_path / "stack")
+            assert ("configs" in model) == (profile == "full")
+            assert "s3cret" not in str(model["services"]["redis"]["entrypoint"])
+            docker.start(model, "redis")
+            docker.await_healthy(model, "redis")
+            assert waiting(docker, add=5) == 5 * turn
+            synced = "printf 'set a 1\\nwaitaof 1 0 0\\n' | redis-cli"
+            docker.run(model, "redis", "sh", "-c", synced)
+            docker.kill("redis")

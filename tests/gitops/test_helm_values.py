@@ -23,6 +23,7 @@ pytestmark = pytest.mark.tier("helm")
 DIGEST = f"@sha256:{'a' * 64}"
 SPECS = {
     "single": {},
+    "plain": {"profile": "plain", "access": {"tlsSecret": "tls"}},
     "sentinel": {
         "topology": "sentinel",
         "access": {"networkPolicy": True},
@@ -38,7 +39,7 @@ SPECS = {
         "tools": {"image": "sturdis:1"},
         "access": {"tlsSecret": "tls", "networkPolicy": True},
         "monitoring": {
-            "queues": ["{{mail}}", "<<video>>"],
+            "queues": ["{{mail}}", "<<video>>", "a -- b"],
             "rules": False,
             "watch": {"secret": "urls"},
             "board": {"image": "board:1", "passwordSecret": "board"},
@@ -164,6 +165,8 @@ def test_values_on_the_command_line_take_effect(charts):
         ("single", {"memory.maxmemory": "922Mi"}),
         ("single", {"storage.size": "1843Mi"}),
         ("sentinel", {"storage.size": "3Gi"}),
+        ("plain", {"monitoring.dashboard": True}),
+        ("plain", {"monitoring.thresholds.waitingJobs": 5}),
         ("single", {"engine.image": "mirror.test:5000/redis"}),
         ("single", {"engine.image": "redis:latest"}),
         ("single", {"access.passwordSecret": "a'b"}),

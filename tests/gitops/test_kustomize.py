@@ -20,6 +20,14 @@ from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, by_name, composed, w
 
 pytestmark = pytest.mark.tier("kubectl")
 
+PLAIN = """\
+profile: plain
+access: {passwordSecret: redis-auth}
+environments: {stage: {memory: {limit: 512Mi}}, prod: {profile: full}}
+"""
+
+PLAIN_STAGE = "environments: {stage: {profile: plain}, prod: {}}"
+
 
 def check(file: SpecFile, root: Path) -> None:
     write(tree.tree(file, Source("ssh://git.local/app.git")), root)
@@ -32,7 +40,11 @@ def check(file: SpecFile, root: Path) -> None:
         assert by_name(composed(below / folder)) == by_name(ours), folder
 
 
-@pytest.mark.parametrize("text", ["", ENVIRONMENTS_DIFFER], ids=["defaults", "differing"])
+@pytest.mark.parametrize(
+    "text",
+    ["", ENVIRONMENTS_DIFFER, PLAIN, PLAIN_STAGE],
+    ids=["defaults", "differing", "plain", "plain stage"],
+)
 def test_kustomize_composes_what_we_do(text, tmp_path):
     check(specfile.read(text, source="sturdis.yaml"), tmp_path)
 

@@ -74,3 +74,13 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
     policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
     path.write_text(yaml.safe_dump_all(objects))
     assert "gets narrower" in sturdis("render", "--helm", "-o", "out", "--check").stderr
+
+
+def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render):
+    plain = {"profile": "plain"}
+    assert render({"topology": "sentinel"}).returncode == 0
+    refused = render(plain)
+    assert (refused.returncode, "first deploy profile: full" in refused.stderr) == (2, True)
+    assert render({}).returncode == 0
+    assert "removes the check of the data" in render(plain).stderr
+    assert render(plain | {"namespace": "other"}).returncode == 2

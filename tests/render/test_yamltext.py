@@ -16,7 +16,8 @@ WORDS = st.sampled_from(
     ["", "yes", "No", "on", "y", "~", "null", "NULL", "1e3", "0o7", "010", "1_000", "1:30", "0x1F",
      ".5", "-.inf", ".NaN", "true", "2026-11-25", "=", "<<", "a: b", "a #b", " a", "a ", "- a",
      "{}", "[a", "*a", "&a", "!a", "%a", "@a", "`a", "'", '"', "\\", "\t", "a\nb", "a\n", "\na",
-     "a \nb", "a\n\n", "é", "\u2028", "\x7f", "\x85", "\ufeff", "null\n", "-", "?", ":", "a:", "e3"]
+     "a \nb", "a\n\n", "é", "\u2028", "\x7f", "\x85", "\ufeff", "null\n", "-", "?", ":", "a:", "e3",
+     "1Gi", "30s", "-c", '--save ""', "--a -", "a:1", ' "a" ']
 )  # fmt: skip
 STRINGS = WORDS | st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 VALUES = st.recursive(
@@ -26,9 +27,9 @@ VALUES = st.recursive(
 )
 
 
-@given(st.dictionaries(STRINGS, VALUES, max_size=4))
-def test_yaml_1_1_and_1_2_read_what_was_written(value):
-    text = yamltext.document(value, "A comment.")
+@given(st.dictionaries(STRINGS, VALUES, max_size=4), st.booleans())
+def test_yaml_1_1_and_1_2_read_what_was_written(value, compact):
+    text = yamltext.document(value, "A comment.", compact=compact)
     assert yaml.safe_load(text) == value
     assert YAML(typ="safe", pure=True).load(io.StringIO(text)) == value
 

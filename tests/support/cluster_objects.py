@@ -57,7 +57,7 @@ def _pod_spec(spec: Spec) -> Manifest:
     found: Manifest = copy.deepcopy(stateful_set["spec"]["template"]["spec"])
     claims = {"claimName": metadata.claim_name(spec)}
     volume = {"name": "data", "persistentVolumeClaim": claims}
-    return found | {"nodeName": "node1", "volumes": [*found["volumes"], volume]}
+    return found | {"nodeName": "node1", "volumes": [*found.get("volumes", ()), volume]}
 
 
 def nothing(spec: Spec, **other: Any) -> Facts:

@@ -26,6 +26,8 @@ from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.kubernetes.watch import DeploymentWatch
 from sturdis.manifests import (
     CLAIM,
+    CONFIG_MAP,
+    CRON_JOB,
     DAEMON_SET,
     DEPLOYMENT,
     NAMESPACE,
@@ -43,7 +45,7 @@ from sturdis.manifests import (
     ready_pods,
     ref_of,
 )
-from sturdis.render import hand_over, metadata, objects, pod_scripts, workload
+from sturdis.render import dashboard, hand_over, metadata, objects, pod_scripts, workload
 from sturdis.render import watch as render_watch
 from sturdis.render.redis_conf import STURDIS
 from sturdis.servers import REDIS_PORT, SENTINEL_PORT, Server
@@ -206,7 +208,8 @@ class Deployment:
             Ref(kind, render_watch.name(spec), spec.namespace)
             for kind in (NETWORK_POLICY, DEPLOYMENT)
         )
-        unwanted = (ref for ref in (*topology.group_refs(spec), *watcher) if ref not in found.live)
+        optional = (*topology.group_refs(spec), *watcher, *self._config_maps_of_full_profile())
+        unwanted = (ref for ref in optional if ref not in found.live)
         found = replace(found, leftovers=self._existing(unwanted))
         if hand_over.has_sentinels(live):
             nodes = nodes_of_servers(self.cluster, spec)
@@ -220,6 +223,16 @@ class Deployment:
             earlier_claims=tuple(self._existing(Ref(CLAIM, one, spec.namespace) for one in names)),
             has_archiver=bool(self._existing([archiver])),
         )
+
+    def _config_maps_of_full_profile(self) -> Iterator[Ref]:
+        """Yield the ConfigMaps that a change to the plain profile leaves unused."""
+        spec = self.spec
+        if not metadata.is_plain(spec):
+            return
+        yield Ref(CONFIG_MAP, dashboard.name(spec), spec.namespace)
+        # `apply` never removes a backup, and the proof of an archive mounts the scripts.
+        if not self._existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
+            yield Ref(CONFIG_MAP, workload.name(spec), spec.namespace)
 
     def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
         """Return those of the objects that exist and may be read."""

@@ -53,7 +53,7 @@ class Facts:
     members: Sequence[Member] = ()
     """What each pod reports, if the StatefulSet has sentinels."""
     leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
-    """Objects of the sentinels or of `watch` that the spec no longer has."""
+    """Objects of the sentinels, of `watch` or of the full profile that the spec no longer has."""
     earlier_claims: Sequence[Ref] = ()
     """The claims of other pods than the first, if the topology changes."""
     has_archiver: bool = False

@@ -15,7 +15,7 @@ from sturdis.invocation import sturdis
 from sturdis.kubernetes import owners, placement
 from sturdis.kubernetes.troubles import container_statuses
 from sturdis.manifests import CONFIG_MAP, DEPLOYMENT, POD, SERVICE, STATEFUL_SET, Manifest, Ref
-from sturdis.render import downtime, hand_over, metadata, objects, pod_scripts, workload
+from sturdis.render import downtime, hand_over, metadata, objects, plain, pod_scripts, workload
 from sturdis.render.proxy import workload_ref
 from sturdis.spec import Access, Spec
 from sturdis.spec.proxy import Proxy
@@ -76,6 +76,8 @@ def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
     live = _live_set(spec, facts)
     if live is None or not is_changed(spec, facts):
         return
+    if metadata.is_plain(spec) or not workload.has_start_script(live):
+        yield _refusal(spec, plain.NO_TOPOLOGY_CHANGE, plain.CHANGE_IN_TWO_STEPS)
     if spec.storage.existing_claim or not live["spec"].get("volumeClaimTemplates"):
         yield _refusal(
             spec,
@@ -182,7 +184,7 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
     ordered = list(steps)
     clients = Ref(SERVICE, spec.name, spec.namespace)
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
-    if is_changed(spec, facts) and not metadata.is_plain(spec):
+    if is_changed(spec, facts):
         # A container that restarts reads the new scripts, which need the new pod.
         _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
     if scales_in(spec, facts):
@@ -263,7 +265,10 @@ def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield what clients must know of a change of topology, and that one node has a quorum."""
+    """Yield the effects of a change of profile or topology, and that one node has a quorum."""
+    live = _live_set(spec, facts)
+    if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
+        yield plain.SCRIPT_REMOVED
     if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
         yield "; ".join(crowded)
     if scales_in(spec, facts):

@@ -93,7 +93,7 @@ def command(
     elif form:
         _print_resources(output, run.operator_resources(form, spec_file, environment))
     elif stdout:
-        _print(output, run.rendered_objects(spec_file, environment))
+        _print_deployment(output, spec_file, environment)
     else:
         plan = run.render(
             folder or Path(), spec_file=spec_file, environment=environment, agree=agree, helm=helm,
@@ -131,13 +131,21 @@ def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
         )
 
 
-def _print(output: Output, manifests: "Sequence[Manifest]") -> None:
+def _print_deployment(output: Output, spec_file: Path | None, environment: str | None) -> None:
+    from sturdis.render import metadata, objects
+    from sturdis.spec.load import load_spec
+
+    spec = load_spec(spec_file, environment)
+    _print(output, list(objects.deployment(spec).values()), compact=metadata.is_plain(spec))
+
+
+def _print(output: Output, manifests: "Sequence[Manifest]", *, compact: bool = False) -> None:
     if output.json:
         output.value(list(manifests))
         return
     from sturdis.render import yamltext
 
-    output.text(yamltext.stream(manifests).removesuffix("\n"))
+    output.text(yamltext.stream(manifests, compact=compact).removesuffix("\n"))
 
 
 def _print_compose(output: Output, spec: "Spec", environment: str | None) -> None:

@@ -93,6 +93,7 @@ CONSTANTS = {
     "silentProbes": liveness.SILENT_PROBES,
     "spareProbes": liveness.SPARE_PROBES,
     "configDigest": workload.CONFIG_DIGEST,
+    "comments": workload.COMMENTS,
     "ownKeys": "|".join(
         [f"^{re.escape(key)}$" for key in rules.OWN_LABELS]
         + [f"^{re.escape(prefix)}" for prefix in rules.OWN_PREFIXES]
@@ -195,7 +196,10 @@ def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "proxy.image", "the spec has no proxy"
     if not metadata.is_replicated(spec):
         yield "failover.longestScriptSeconds", "the spec has no sentinels"
-    if not spec.monitoring.queues:
+    if metadata.is_plain(spec):
+        for key in ("monitoring.dashboard", "monitoring.thresholds.waitingJobs"):
+            yield key, "the spec has profile: plain, which has no dashboard and counts no jobs"
+    elif not spec.monitoring.queues:
         yield "monitoring.thresholds.waitingJobs", "the spec has no monitoring.queues"
     if claim := spec.storage.existing_claim:
         for key in ("storage.class", "storage.size"):
@@ -236,7 +240,7 @@ def _about(spec: Spec, digest: str) -> dict[str, str]:
 
 
 def _objects(spec: Spec) -> str:
-    return yamltext.stream(_installed(spec))
+    return yamltext.stream(_installed(spec), compact=metadata.is_plain(spec))
 
 
 def _installed(spec: Spec) -> Iterator[Manifest]:

@@ -88,16 +88,16 @@ def model(spec: Spec) -> dict[str, Any]:
         SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
     """
     _require_possible(spec)
-    config = workload.config_map(spec) | {"data": _files(spec)}
+    config = None if metadata.is_plain(spec) else workload.config_map(spec)
+    files = {} if config is None else _files(spec, config)
     pod = workload.stateful_set(spec, config)["spec"]["template"]["spec"]
     server, exporter = pod["containers"]
     services = {
-        spec.name: _server(spec, server, config),
-        f"{spec.name}-exporter": _exporter(spec, exporter, config),
+        spec.name: _server(spec, server, files),
+        f"{spec.name}-exporter": _exporter(spec, exporter, files),
     }
     configs = {
-        _config_name(spec, name): {"content": _escaped(text)}
-        for name, text in config["data"].items()
+        _config_name(spec, name): {"content": _escaped(text)} for name, text in files.items()
     }
     volumes: dict[str, Any] = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
     volumes |= {name: _in_memory() for name in _server_memory(spec)}
@@ -105,20 +105,21 @@ def model(spec: Spec) -> dict[str, Any]:
         services[pod_scripts.archive_name(spec)] = _archiver(spec, spec.archive.store)
         configs |= {name: source for name, _target, source in _archiver_files(spec)}
         if spec.archive.prove:
-            services[metadata.proof_name(spec)] = _proof(spec, server, config)
+            services[metadata.proof_name(spec)] = _proof(spec, server, files)
             volumes |= {name: _in_memory() for name in _proof_memory(spec)}
         services |= _tools(spec, server, services[pod_scripts.archive_name(spec)])
         volumes[_engine_name(spec)] = {}
     if spec.monitoring.watch.secret:
         services[watch.name(spec)] = _watcher(spec)
         volumes[watch.name(spec)] = {}
-    return {"services": services, "volumes": volumes, "configs": configs}
+    return {"services": services, "volumes": volumes} | ({"configs": configs} if configs else {})
 
 
 def text(spec: Spec, environment: str | None = None) -> str:
     """Return the Compose file, whose first line names the environment; see `model`."""
     option = f" --env {environment}" if environment else ""
-    return yamltext.document(model(spec), NOTE.format(f"sturdis render --as compose{option}"))
+    note = NOTE.format(f"sturdis render --as compose{option}")
+    return yamltext.document(model(spec), note, compact=metadata.is_plain(spec))
 
 
 def warnings(spec: Spec) -> Iterator[str]:
@@ -206,9 +207,9 @@ def _volume(spec: Spec) -> str:
     return f"{spec.name}-data"
 
 
-def _files(spec: Spec) -> dict[str, str]:
+def _files(spec: Spec, config: Manifest) -> dict[str, str]:
     """Return the files of the ConfigMap, with the addresses and the advice of Compose."""
-    files: dict[str, str] = workload.config_map(spec)["data"]
+    files: dict[str, str] = dict(config["data"])
     offline = (
         f"docker compose stop {spec.name}, then docker compose run --rm --entrypoint sh {spec.name}"
     )
@@ -277,6 +278,8 @@ def _config_name(spec: Spec, file: str) -> str:
 
 def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
     """Return a service with files, and with their digest: `up` replaces it when that changes."""
+    if not files:
+        return service
     digest = {workload.CONFIG_DIGEST: workload.config_digest({"data": files})}
     configs = [
         {"source": _config_name(spec, name), "target": f"{metadata.CONFIG_FOLDER}/{name}"}
@@ -302,14 +305,14 @@ def _memory_mounts(service: str, *folders: str) -> dict[str, str]:
 
 
 def _server_memory(spec: Spec) -> dict[str, str]:
-    return _memory_mounts(spec.name, metadata.RUN_FOLDER)
+    return {} if metadata.is_plain(spec) else _memory_mounts(spec.name, metadata.RUN_FOLDER)
 
 
 def _proof_memory(spec: Spec) -> dict[str, str]:
     return _memory_mounts(metadata.proof_name(spec), metadata.RUN_FOLDER, metadata.DATA_FOLDER)
 
 
-def _server(spec: Spec, container: Manifest, config: Manifest) -> Service:
+def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     command = container["command"]
     if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
         restore = workload.restore_container(spec)["command"]
@@ -318,7 +321,7 @@ def _server(spec: Spec, container: Manifest, config: Manifest) -> Service:
     address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
     service = _service(spec, container, "server") | {
         "container_name": _unique_name(spec),
-        "entrypoint": command,
+        "entrypoint": [_escaped(word) for word in command],
         "ports": [f"{address}:${{REDIS_PUBLISH_PORT:-{REDIS_PORT}}}:{REDIS_PORT}"],
         "volumes": [f"{_volume(spec)}:{metadata.DATA_FOLDER}", *_server_memory(spec).values()],
         "stop_grace_period": f"{round(liveness.STOP_SECONDS)}s",
@@ -330,16 +333,16 @@ def _server(spec: Spec, container: Manifest, config: Manifest) -> Service:
             "start_period": f"{started['failureThreshold'] * started['periodSeconds']}s",
         },
     }
-    return _with_files(spec, service, config["data"])
+    return _with_files(spec, service, files)
 
 
-def _exporter(spec: Spec, container: Manifest, config: Manifest) -> Service:
+def _exporter(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     """Return the exporter, whose metrics have no password and so stay on loopback."""
     service = _service(spec, container, "exporter")
     service["environment"]["REDIS_ADDR"] = f"redis://{spec.name}:{REDIS_PORT}"
     published = spec.monitoring.exporter.port or ""
     service["ports"] = [f"{LOOPBACK}:{published}:{workload.exporter_port(spec)}"]
-    scripts = {name: text for name, text in config["data"].items() if name.endswith(".lua")}
+    scripts = {name: text for name, text in files.items() if name.endswith(".lua")}
     return _with_files(spec, service, scripts)
 
 
@@ -431,7 +434,7 @@ def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
         )
 
 
-def _proof(spec: Spec, container: Manifest, config: Manifest) -> Service:
+def _proof(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time.
 
     The first one runs soon after the start.
@@ -450,4 +453,4 @@ def _proof(spec: Spec, container: Manifest, config: Manifest) -> Service:
         "environment": service.get("environment", {}) | {"POD_IP": metadata.proof_name(spec)},
         "volumes": [*_proof_memory(spec).values()],
     }
-    return _with_files(spec, service, config["data"])
+    return _with_files(spec, service, files)

@@ -11,7 +11,7 @@ from sturdis.gitops import chart, earlier, tree
 from sturdis.gitops.tree import RenderPlan
 from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, objects
+from sturdis.render import hand_over, metadata, objects, plain, workload
 from sturdis.render.narrowing import narrowing_warnings
 from sturdis.servers import MoveVerdict
 from sturdis.spec import Spec
@@ -32,6 +32,8 @@ class _Server(Struct, frozen=True):
     creates_claim: bool
     image: str
     is_archived: bool
+    has_sentinels: bool
+    is_plain: bool
 
 
 def checked(
@@ -90,7 +92,7 @@ def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderP
 
 
 def too_old(*deployments: Spec) -> Iterator[str]:
-    """Yield a warning for each image that the start script refuses."""
+    """Yield a warning for each image that is too old to start."""
     for image in dict.fromkeys(map(specs.engine_image, deployments)):
         if (server := servers.server_of(image)) and server.version < servers.OLDEST:
             yield f"{image} will refuse to start: set engine.image to Redis 7.0 or newer, or Valkey"
@@ -99,6 +101,11 @@ def too_old(*deployments: Spec) -> Iterator[str]:
 def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Server) -> RenderPlan:
     if before.is_archived and not after.is_archived:
         plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED}"))
+    if before.has_sentinels != after.has_sentinels and before.is_plain != after.is_plain:
+        problem = f"{label}: {plain.NO_TOPOLOGY_CHANGE}; {plain.CHANGE_IN_TWO_STEPS}"
+        plan = replace(plan, problems=(*plan.problems, problem))
+    elif after.is_plain and not before.is_plain:
+        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
     if before.place != after.place:
         change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
     elif after.creates_claim and before.claim != after.claim:
@@ -119,13 +126,15 @@ def _server(stateful_set: Manifest | None) -> _Server | None:
         meta, pod = stateful_set["metadata"], stateful_set["spec"]["template"]["spec"]
         templates = stateful_set["spec"].get("volumeClaimTemplates", ())
         claims = [f"{one['metadata']['name']}-{meta['name']}-0" for one in templates]
-        mounted = (one.get("persistentVolumeClaim") for one in pod["volumes"])
+        mounted = (one.get("persistentVolumeClaim") for one in pod.get("volumes", ()))
         claims += [one["claimName"] for one in mounted if one]
         return _Server(
             place=f"{meta['namespace']}/{meta['name']}",
             claim=claims[0],
             creates_claim=bool(templates),
             image=str(pod["containers"][0]["image"]),
+            has_sentinels=hand_over.has_sentinels(stateful_set),
+            is_plain=not workload.has_start_script(stateful_set),
             is_archived=any(
                 one["name"] == metadata.RESTORING for one in pod.get("initContainers", ())
             ),

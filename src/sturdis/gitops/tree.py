@@ -16,7 +16,7 @@ from msgspec import Struct
 from sturdis import formats, manifests, servers
 from sturdis import spec as specs
 from sturdis.manifests import Manifest
-from sturdis.render import objects, yamltext
+from sturdis.render import metadata, objects, yamltext
 from sturdis.render.narrowing import narrowing_warnings
 from sturdis.render.objects import Source
 from sturdis.servers import MoveVerdict, ServerMove
@@ -63,7 +63,8 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
     name = file.base.spec.name
     deployments = (file.base, *file.environments.values())
     base = objects.deployment(file.base.spec)
-    found = {f"base/{path}": text for path, text in _base(base)}
+    compact = metadata.is_plain(file.base.spec)
+    found = {f"base/{path}": text for path, text in _base(base, compact=compact)}
     for environment, deployment in file.environments.items():
         wanted = objects.deployment(deployment.spec)
         for path, text in _overlay(base, wanted):
@@ -134,10 +135,10 @@ def _application(file: SpecFile, source: Source) -> Manifest:
     return objects.application(file.base.spec, source, deployed_path(file))
 
 
-def _base(base: Mapping[str, Manifest]) -> Iterator[tuple[str, str]]:
+def _base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str, str]]:
     yield KUSTOMIZATION, _kustomization(resources=list(base))
     for path, manifest in base.items():
-        yield path, _write(manifest)
+        yield path, yamltext.document(manifest, NOTE, compact=compact)
 
 
 def _overlay(

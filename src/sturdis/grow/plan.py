@@ -30,7 +30,7 @@ from sturdis.kubernetes.progress import is_observed
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, latest
 from sturdis.manifests import CLAIM, LAST_APPLIED, POD, STATEFUL_SET, Change, Manifest, Ref
-from sturdis.render import metadata, workload
+from sturdis.render import metadata
 from sturdis.render.downtime import restart_notice
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
@@ -265,9 +265,11 @@ def git_keeper_of(facts: Facts) -> str:
 
 def _helm_release(spec: Spec, facts: Facts) -> str:
     """Return the release of a chart of ours that no GitOps tool manages; empty: there is none."""
-    # The ConfigMap stays while the StatefulSet is deleted for the upgrade.
-    config = facts.live.get(Ref(manifests.CONFIG_MAP, workload.name(spec), spec.namespace))
-    return kubernetes_owners.helm_release(config) if config and not git_keeper_of(facts) else ""
+    # The Service stays while the StatefulSet is deleted for the upgrade.
+    service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
+    if service is None or service["spec"].get("selector") != metadata.selector(spec):
+        return ""
+    return "" if git_keeper_of(facts) else kubernetes_owners.helm_release(service)
 
 
 def set_of(spec: Spec, facts: Facts) -> Manifest | None:

@@ -46,6 +46,11 @@ class Panel(Struct, frozen=True):
     """The queue of each series, as addresses of bull-board name it; the series link there."""
 
 
+def name(spec: Spec) -> str:
+    """Return the name of the dashboard's ConfigMap."""
+    return f"{spec.name}-dashboard"
+
+
 def dashboard(spec: Spec) -> Manifest:
     """Return the ConfigMap with the dashboard."""
     encoded = msgspec.json.encode(model(spec), order="sorted")
@@ -53,7 +58,7 @@ def dashboard(spec: Spec) -> Manifest:
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": metadata.meta(spec, f"{spec.name}-dashboard", more_labels=LABEL),
+        "metadata": metadata.meta(spec, name(spec), more_labels=LABEL),
         # The sidecar copies the files of all namespaces into one folder.
         "data": {f"{spec.namespace}-{spec.name}.json": f"{text}\n"},
     }

@@ -9,11 +9,23 @@ from sturdis.spec import Spec
 
 SETTINGS = (
     "appendonly", "appendfsync", "maxmemory-policy", "maxmemory", "save", "dir", "protected-mode",
+    "tcp-keepalive", "aof-timestamp-enabled",
     "tls-port", "tls-cert-file", "tls-key-file", "tls-auth-clients",
 )  # fmt: skip
-"""The settings of redis.conf that become arguments. The others keep the server's defaults."""
+"""The settings of redis.conf that become arguments. The others keep the server's defaults.
+
+Redis 6 rejects aof-timestamp-enabled. Otherwise it would start empty beside the files of Redis 7.
+"""
 
 ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
+
+SCRIPT_REMOVED = (
+    "profile: plain removes the check of the data before each start, and most alerts "
+    "(docs/kubernetes.md#choose-a-profile)"
+)
+
+NO_TOPOLOGY_CHANGE = "profile: plain lacks the start script that makes a change of topology safe"
+CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it serves"
 
 USERS = (
     # A server that loads a transaction skips what the default user may not run, and no start
@@ -70,6 +82,9 @@ def probe(spec: Spec, what: str) -> list[str]:
     The client exits with 0 on any reply, so a server that is loading its data is alive.
     """
     cli = f"{spec.engine.kind}-cli"
+    if what == "alive" and spec.access.password_secret:
+        # At maxclients the server hangs up after AUTH. The client then fails, but the server lives.
+        return ["sh", "-c", f"{cli} ping 2>&1 | grep -v 'Could not connect'"]
     if what == "alive":
         return [cli, "ping"]
     replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)

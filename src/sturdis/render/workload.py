@@ -2,6 +2,8 @@
 
 import hashlib
 import math
+import posixpath
+import re
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -91,9 +93,26 @@ def config_map(spec: Spec) -> Manifest:
     }
 
 
+COMMENTS = {
+    ".sh": r"(?m)^ *(#.*)?\n| +# .*",
+    # A queue's name may contain " -- ", but then a closing quote follows.
+    ".lua": r'(?m)^ *(--.*)?\n| +-- [^"\n]*$',
+    ".conf": r"(?m)^ *(#.*)?\n",
+}
+"""Patterns of comments and blank lines, by file extension. The Helm chart uses them too."""
+
+
+def without_comments(file_name: str, text: str) -> str:
+    """Return a file's text without comments and blank lines; unchanged for an unknown extension."""
+    pattern = COMMENTS.get(posixpath.splitext(file_name)[1])
+    return re.sub(pattern, "", text) if pattern else text
+
+
 def config_digest(config: Manifest) -> str:
-    """Return a digest of a ConfigMap; the pod is replaced when it changes."""
-    text = "".join(f"{key}\0{config['data'][key]}\0" for key in sorted(config["data"]))
+    """Return a digest of a ConfigMap without its comments; the pod is replaced when it changes."""
+    text = ""
+    for file_name, content in sorted(config["data"].items()):
+        text += f"{file_name}\0{without_comments(file_name, content)}\0"
     return hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -209,6 +228,13 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             **({} if spec.storage.existing_claim else _claim_templates(spec)),
         },
     }
+
+
+def has_start_script(manifest: Manifest) -> bool:
+    """Return whether the server of a StatefulSet is started by the full profile's script."""
+    containers = manifest["spec"]["template"]["spec"]["containers"]
+    script = f"{metadata.CONFIG_FOLDER}/{START}"
+    return any(script in container.get("command", ()) for container in containers)
 
 
 def exporter_port(spec: Spec) -> int:

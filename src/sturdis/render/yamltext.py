@@ -47,10 +47,57 @@ _WRITER = writer_of(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
 """Uses libyaml if available: the same output in a tenth of the time."""
 
 
+_QUANTITY_OR_OPTION = re.compile(r'[0-9]+([KMGT]i|[ms])|--?[a-z][a-z-]*( [A-Za-z0-9_./"-]+)?')
+"""Further strings that need no quotes: `1Gi`, `30s`, `--appendonly yes`."""
+
+_INLINE_WIDTH = 60
+"""Longest list or mapping of scalars that the compact style puts on one line, in characters."""
+
+
+def _compact_string(writer: Any, text: str) -> yaml.ScalarNode:
+    node = _string(writer, text)
+    if _QUANTITY_OR_OPTION.fullmatch(text):
+        node.style = None
+    elif '"' in text and "'" not in text and text.isprintable():
+        node.style = "'"
+    return node
+
+
+def _fits_one_line(items: list[Any]) -> bool:
+    if any(isinstance(item, dict | list | tuple) for item in items):
+        return False
+    line = ", ".join(map(str, items))
+    return len(line) <= _INLINE_WIDTH and line.isprintable()
+
+
+def _compact_list(writer: Any, items: list[Any]) -> Any:
+    return writer.represent_sequence("tag:yaml.org,2002:seq", items, _fits_one_line(items))
+
+
+def _compact_mapping(writer: Any, mapping: dict[str, Any]) -> Any:
+    is_inline = _fits_one_line([*mapping, *mapping.values()])
+    return writer.represent_mapping("tag:yaml.org,2002:map", mapping, is_inline)
+
+
+_COMPACT_WRITER = writer_of(_WRITER)
+_COMPACT_WRITER.add_representer(str, _compact_string)
+_COMPACT_WRITER.add_representer(list, _compact_list)
+_COMPACT_WRITER.add_representer(dict, _compact_mapping)
+
+
 def document(
-    value: Mapping[str, Any] | list[Any], comment: str = "", *, writer: Dumper = _WRITER
+    value: Mapping[str, Any] | list[Any],
+    comment: str = "",
+    *,
+    writer: Dumper = _WRITER,
+    compact: bool = False,
 ) -> str:
-    """Return a document, with its keys in their order and an optional comment above."""
+    """Return a document, with its keys in their order and an optional comment above.
+
+    `compact` writes as people do: short lists and mappings on one line, and fewer quotes.
+    """
+    if compact:
+        writer = _COMPACT_WRITER
     text = yaml.dump(
         value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_ENDLESS,
         default_flow_style=False,
@@ -58,6 +105,6 @@ def document(
     return f"# {comment}\n{text}" if comment else text
 
 
-def stream(values: Iterable[Mapping[str, Any]]) -> str:
+def stream(values: Iterable[Mapping[str, Any]], *, compact: bool = False) -> str:
     """Return several documents as one text for kubectl."""
-    return "---\n".join(map(document, values))
+    return "---\n".join(document(value, compact=compact) for value in values)

@@ -96,15 +96,27 @@ def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
     """Yield the problems of the base, and those that only an environment has."""
     names = tuple(file.environments)
     reported = set()
-    for broken in rules.broken(file.base.spec, names):
+    for broken in _broken(file.base, names):
         reported.add((broken.path, broken.what))
         what = f"{yaml_lines.dotted(broken.path)}: {broken.what}"
         yield Problem(_line(text, file.base, broken), what)
     for name, deployment in file.environments.items():
-        for broken in rules.broken(deployment.spec, names):
+        for broken in _broken(deployment, names):
             if (broken.path, broken.what) not in reported:
                 what = _in_environment(name, deployment, broken)
                 yield Problem(_line(text, deployment, broken), what)
+
+
+def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
+    """Yield the broken rules, and those that depend on whether a value is written in the file."""
+    spec = deployment.spec
+    yield from rules.broken(spec, environments)
+    dashboard, profile = deployment.written(rules.DASHBOARD), deployment.written(("profile",))
+    if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
+        # A plain environment of a full base drops the dashboard, as it drops the default.
+        is_inherited = profile[0].environment and not dashboard[0].environment
+        if not is_inherited:
+            yield rules.beyond_plain(rules.DASHBOARD, "the dashboard")
 
 
 def _in_environment(name: str, deployment: Deployment, broken: Broken) -> str:

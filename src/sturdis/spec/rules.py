@@ -340,6 +340,7 @@ def _gitops(spec: Spec, environments: Collection[str]) -> Iterator[Broken]:
         )
 
 
+DASHBOARD: Path = ("monitoring", "dashboard")
 LIMIT: Path = ("memory", "limit")
 MAXMEMORY: Path = ("memory", "maxmemory")
 SIZE: Path = ("storage", "size")

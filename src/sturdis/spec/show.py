@@ -9,7 +9,7 @@ import msgspec
 
 from sturdis import spec as specs
 from sturdis import units
-from sturdis.spec import Spec, environments
+from sturdis.spec import Spec, environments, rules
 from sturdis.spec.environments import Tree, ValueOrigin
 from sturdis.spec.file import SpecFile
 from sturdis.spec.yaml_lines import Path
@@ -47,6 +47,8 @@ def _section(
         if isinstance(value, msgspec.Struct):
             yield f"{indent}{field.encode_name}:"
             yield from _section(spec, value, origins, here)
+        elif here == rules.DASHBOARD and value and spec.profile == "plain":
+            yield f"{indent}# {field.encode_name}: needs profile: full"
         else:
             remark = _remark(spec, here, value, origins)
             yield f"{indent}{field.encode_name}: {_value(value)}{remark}"

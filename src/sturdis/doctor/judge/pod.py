@@ -169,11 +169,11 @@ def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[
         )  # fmt: skip
     if kills := _kills(deployment, name, "startup"):
         owner = deployment.state.stateful_set or {"metadata": {}}
-        budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET, "?")
+        budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET)
         yield Diagnosis(
             "probe.startup", Severity.CRITICAL,
             f"container {name} was killed by its startup probe",
-            f"{_summary(kills)}; its start budget is {budget}",
+            _summary(kills) + (f"; its start budget is {budget}" if budget else ""),
             "It is restarted again and again, since its data takes longer to load than the start "
             "budget allows, which is derived from maxmemory.",
             "raise memory.limit in the spec, which raises the budget, then "

@@ -163,7 +163,8 @@ def _text(manifest: Manifest, spec: Spec) -> str:
             if pod["spec"].get(field) == marker:
                 pod["spec"][field] = f"<<value:{field}?>>"
         is_proxy = manifest["metadata"]["name"] == metadata.proxy_name(spec)
-        if manifest["kind"] == STATEFUL_SET.kind or is_proxy:  # values.tpl computes it
+        has_scripts = manifest["kind"] == STATEFUL_SET.kind and not metadata.is_plain(spec)
+        if has_scripts or is_proxy:  # values.tpl computes the digest
             pod["metadata"]["annotations"][workload.CONFIG_DIGEST] = ""
     return yamltext.document(manifest)
 

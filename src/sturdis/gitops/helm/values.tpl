@@ -103,6 +103,9 @@ Each of these templates takes one dictionary, and may add to it:
     {{- if eq $object.kind "ConfigMap" -}}
       {{- $config := "" -}}
       {{- range $name, $text := $object.data -}}
+        {{- with get $.constants.comments (ext $name) -}}
+          {{- $text = regexReplaceAll . $text "" -}}
+        {{- end -}}
         {{- $config = print $config $name "\x00" $text "\x00" -}}
       {{- end -}}
       {{- $_ := set $digests $object.metadata.name (sha256sum $config) -}}

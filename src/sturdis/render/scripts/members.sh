@@ -74,7 +74,8 @@ survey() {
 drop_stale_candidates() {
   top=$(printf %s "$holdings" | awk '
     $1 == "whole" { sub(/[.].*/, "", $7); at[NR] = $2 "," $3; of[NR] = $7; sharing[$7]++ }
-    END { for (n in at) print (sharing[of[n]] > 1) "," at[n] } # a shared lineage goes first' |
+    # a shared lineage goes first
+    END { for (n in at) print (sharing[of[n]] > 1) "," at[n] }' |
     sort -t , -k 1,1n -k 2,2n -k 3,3n | tail -n 1)
   top=${top#*,}
   remains=1

@@ -1,0 +1,35 @@
+"""`profile: plain` with a password and TLS: the verbs on it, and both changes of profile."""
+
+import time
+
+from tests.cluster.applying import Applying, changed
+from tests.cluster.deployments import POD, Deployed
+from tests.cluster.plain_client import PlainClient
+from tests.support.tls_servers import Authority
+
+ACCESS = {"tlsSecret": "tls"}
+
+
+def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, tmp_path, tell):
+    applying = Applying(cluster, namespace, tmp_path)
+    certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
+    applying.kubectl("create", "secret", "tls", "tls", f"--cert={certificate}", f"--key={key}")
+    deployed = Deployed(cluster, namespace, applying.spec(profile="plain", access=ACCESS))
+    applying.apply()
+    client = PlainClient(cluster, namespace)
+    client.start("redis-passwords")
+
+    for profile, action in (("full", "create"), ("plain", "remove")):
+        applying.spec(profile=profile, access=ACCESS)
+        steps = changed(applying.apply())
+        assert steps["configmap/redis-config"] == steps["configmap/redis-dashboard"] == action
+        client.wait_flowing(time.time())
+        assert client.lost(POD) == set()
+    tell(f"plain to full and back: none of {len(client.events('added'))} jobs lost")
+
+    assert changed(applying.apply()) == {}
+    assert applying.redis("--tls", "--insecure", "-p", "6380", "ping") == "PONG"
+    verified = deployed.verify()
+    assert verified.status == 0, verified.not_passed
+    assert verified.verdict("settings.lasting") == verified.verdict("metrics") == "pass"
+    assert "profile: full" in verified.checks["server.defects"]["do"]
