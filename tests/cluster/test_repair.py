@@ -46,7 +46,7 @@ def typed(block: str, folder: Path, redis: Faulty) -> None:
     cluster = redis.deployed.cluster
     places = (Path(cluster.program).parent, Path(sys.executable).parent, os.environ["PATH"])
     environ = os.environ | {"PATH": ":".join(map(str, places))}
-    script = f"set -e\n{fitted(block)}"
+    script = f"set -e\n{fitted(block)}".replace("-n redis ", f"-n {redis.deployed.namespace} ")
     done = subprocess.run(
         ["bash", "-c", script], cwd=folder, env=environ, capture_output=True, text=True, check=False
     )
@@ -64,9 +64,11 @@ def test_a_damaged_file_on_a_claim_is_mended_as_documented(
     examples = tmp_path / "examples"
     examples.mkdir()
     pod = (ROOT / "examples/repair-pod.yaml").read_text()
-    with faulty(cluster, tmp_path, f"profile: {profile}\n", namespace="redis") as redis:
+    namespace = "redis" if profile == "full" else ""  # empty: any name
+    with faulty(cluster, tmp_path, f"profile: {profile}\n", namespace=namespace) as redis:
         image = redis.deployed.get("pod", NAME)["spec"]["containers"][0]["image"]
         named = re.sub(r"image: redis:\S+", f"image: {image}", pod)
+        named = named.replace("namespace: redis", f"namespace: {redis.deployed.namespace}")
         (examples / "repair-pod.yaml").write_text(named)
         sets = f"for i in $(seq {KEYS}); do echo set key:$i value:$i; done | redis-cli"
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", sets)

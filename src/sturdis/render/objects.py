@@ -1,6 +1,7 @@
 """All objects of a deployment, and their names."""
 
 import copy
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
@@ -260,20 +261,22 @@ def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") ->
         pod: Its pod.
         config: The ConfigMap that is mounted into the pod.
     """
-    (template,) = (
-        item["spec"]["template"] for item in place.wanted if item["kind"] == STATEFUL_SET.kind
-    )
     wanted = next((item["data"] for item in place.wanted if ref_of(item) == place.config), None)
     if wanted is None:  # the plain profile
         return False
-    commands = [
-        [
-            container.get("command")
-            for container in containers
-            if container["name"] == place.container
-        ]
-        for containers in (template["spec"]["containers"], pod["spec"]["containers"])
-    ]
     live = config.get("data", {}) if isinstance(config, dict) else {}
-    script = workload.START
-    return commands[0] == commands[1] and live.get(script) == wanted[script]
+    has_same_script = live.get(workload.START) == wanted[workload.START]
+    return bool(has_same_script and runs_rendered_command(place.wanted, pod))
+
+
+def runs_rendered_command(rendered: Iterable[Manifest], pod: Manifest) -> bool:
+    """Return whether a pod's server has the same command as in the rendered StatefulSet."""
+    (stateful_set,) = (item for item in rendered if item["kind"] == STATEFUL_SET.kind)
+    return _server_command(pod) == _server_command(stateful_set["spec"]["template"])
+
+
+def _server_command(pod: Manifest) -> list[str]:
+    for container in pod["spec"]["containers"]:
+        if container["name"] == CONTAINER:
+            return list(container.get("command") or ())
+    return []

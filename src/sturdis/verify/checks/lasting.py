@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen
-from sturdis.render import metadata
+from sturdis.render import metadata, objects
 from sturdis.render.pod_scripts import IN_A_POD
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
@@ -66,10 +66,14 @@ def _require_folder(facts: ServerFacts) -> None:
     known(facts.config, show)
 
 
-def _without_start_script(facts: ServerFacts) -> Judgement | None:
-    """Return an unknown result for a pod that may not run the spec's start script, else None."""
+def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
+    """Return an unknown result for a pod that may not start as its spec says, else None."""
     if facts.guarded or facts.cluster is None:
         return None
+    if metadata.is_plain(spec):
+        if objects.runs_rendered_command(facts.cluster.wanted, facts.cluster.pod):
+            return None
+        return unknown("the pod's command differs from the spec's", "cluster.drift says how")
     return unknown(
         "the pod's start script differs from the spec's, or its ConfigMap cannot be read",
         "cluster.drift says which",
@@ -89,11 +93,16 @@ def _to_own_folder(facts: ServerFacts) -> str:
     )
 
 
-def _loaded(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
     require_append_only(facts)
+    if facts.cluster is not None and metadata.is_plain(spec):
+        return not_applicable(
+            "with profile: plain, nothing examines the volume before a start",
+            "profile: full in the spec refuses to start empty beside a snapshot",
+        )
     if has_our_file(facts):
         guarded = passed("the guard refuses to start it without them")
-        return _without_start_script(facts) or guarded
+        return _started_otherwise(spec, facts) or guarded
     folder = facts.commands.redis("config", "get", "dir")
     machine = known(facts.machine, f"{folder}    names its folder")
     _require_folder(facts)
@@ -110,9 +119,9 @@ def _loaded(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _append_only(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _append_only(spec: Spec, facts: ServerFacts) -> Judgement:
     require_append_only(facts)
-    if judgement := _judge_by_startup(facts):
+    if judgement := _judge_by_startup(spec, facts):
         return _judge_hidden_changes(facts) or judgement
     if is_on_since_start(facts):
         return passed("it has been on since the server started")
@@ -150,7 +159,7 @@ def _judge_hidden_changes(facts: ServerFacts) -> Judgement | None:
 
 def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    if judgement := _judge_by_startup(facts):
+    if judgement := _judge_by_startup(spec, facts):
         return judgement
     inspect = facts.commands.redis("info", "commandstats")
     if "maxmemory-policy" not in _protective_settings(facts):
@@ -197,7 +206,7 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
     return f"{command}    {keeps}"
 
 
-def _judge_by_startup(facts: ServerFacts) -> Judgement | None:
+def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
     """Judge a server whose startup settings are known to be in effect, or are not visible.
 
     Return None if settings may have been changed at run time.
@@ -210,7 +219,7 @@ def _judge_by_startup(facts: ServerFacts) -> Judgement | None:
         return not_applicable("Dragonfly does not count changes", inspect)
     if has_our_file(facts):
         as_specified = passed("the server starts with the settings of its spec")
-        return _without_start_script(facts) or as_specified
+        return _started_otherwise(spec, facts) or as_specified
     if facts.changes.counted and not facts.changes.made:
         return passed("none was changed since the server started")
     if _is_rendered(facts):

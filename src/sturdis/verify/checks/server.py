@@ -87,7 +87,13 @@ def _advice_to_run(release: Release) -> str:
     return f"run {release} or a later {major}.{minor}.x"
 
 
-def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _remedy(defect: servers.Defect, spec: Spec, facts: ServerFacts) -> str:
+    if defect.guarded and facts.cluster is not None and spec.profile == "plain":
+        return "set profile: full in the spec, which cuts a torn end before the server reads it"
+    return defect.do if facts.slots is None else IN_A_CLUSTER
+
+
+def _defects(spec: Spec, facts: ServerFacts) -> Judgement:
     fields = known(facts.info, facts.commands.redis("info", "server"))
     if other := servers.other_product(fields):
         return _defects_of_other_product(other)
@@ -104,7 +110,7 @@ def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
         defect for defect in defects if defect.costs_jobs and not (defect.guarded and facts.guarded)
     ]
     evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
-    steps = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
+    steps = [_remedy(defect, spec, facts) for defect in harmful]
     harms = ["can lose jobs"] if harmful else []
     if vulnerabilities:
         harms.insert(0, "lets clients run code")
