@@ -63,13 +63,13 @@ def changing(steps: tuple[Step, ...]) -> list[str]:
     return [f"{step.action.value} {step.ref}" for step in changes]
 
 
-def test_clients_are_sent_to_the_proxy_when_it_is_ready_and_before_replicas_exist():
+def test_clients_switch_to_the_ready_proxy_before_replicas_exist():
     order = changing(steps_of(THREE, facts_of(ONE, THREE)))
     assert order.index("wait for deployment/redis-proxy") + 1 == order.index("change service/redis")
     assert order.index("change service/redis") < order.index("change statefulset/redis")
 
 
-def test_the_way_back_hands_over_first_and_removes_last_but_no_claim():
+def test_scale_down_hands_over_first_and_keeps_claims():
     facts = facts_of(THREE, ONE, members=group(2), earlier_claims=EARLIER)
     steps = steps_of(ONE, facts)
     order = changing(steps)
@@ -82,7 +82,7 @@ def test_the_way_back_hands_over_first_and_removes_last_but_no_claim():
 
 
 @pytest.mark.parametrize(("old", "new"), [("deployment", "daemonset"), ("daemonset", "deployment")])
-def test_the_proxies_change_in_an_order_that_keeps_the_address(old, new):
+def test_proxy_changes_keep_the_address_available(old, new):
     has, wanted = (
         Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=kind == "daemonset"))
         for kind in (old, new)
@@ -114,14 +114,14 @@ def test_the_plan_warns_of_a_quorum_on_one_node():
     assert "redis-1 and redis-2 run on node b" in warning
 
 
-def test_objects_of_others_with_our_names_are_not_removed():
+def test_keeps_foreign_objects_with_our_names():
     theirs = facts_of(THREE, ONE, by="helm").leftovers
     facts = replace(facts_of(ONE, ONE), leftovers=theirs)
     assert theirs
     assert not changing(steps_of(ONE, facts))
 
 
-def test_a_hand_over_is_not_repeated_and_is_taken_back_by_the_former_spec():
+def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
     done = group(0, suspended=True)
     assert not list(topology.server_steps(ONE, facts_of(THREE, ONE, members=done)))
     assert changing(steps_of(THREE, facts_of(THREE, THREE, members=done))) == ["resume pod/redis-0"]
@@ -143,13 +143,13 @@ def test_a_hand_over_is_not_repeated_and_is_taken_back_by_the_former_spec():
         (THREE, ONE, {"members": [group(0)[0], *group(1)[1:]]}, "2 servers say"),
     ],
 )
-def test_what_could_lose_jobs_or_never_end_is_refused(has, wanted, other, why):
+def test_rejects_changes_that_could_lose_jobs_or_hang(has, wanted, other, why):
     with pytest.raises(SturdisError) as refused:
         objections.refuse(wanted, facts_of(has, wanted, **other), adopt=True)
     assert why in refused.value.why
 
 
-def test_a_pod_that_refuses_its_volume_may_get_its_sentinels_back():
+def test_sentinels_can_be_restored_for_a_pod_that_rejects_its_volume():
     refusing = pod(ONE, ready=False)
     ended = {"terminated": {"message": f"the volume at /data is {hand_over.MEMBER_VOLUME}"}}
     refusing["status"]["containerStatuses"] = [{"name": "redis", "lastState": ended}]
@@ -157,7 +157,7 @@ def test_a_pod_that_refuses_its_volume_may_get_its_sentinels_back():
     assert "replace pod/redis-0" in changing(steps_of(THREE, facts))
 
 
-def test_the_scripts_and_apply_mean_the_same_traces():
+def test_scripts_and_apply_share_handover_markers():
     script = pod_scripts.start_script(ONE)
     assert f"suspended_down_after={hand_over.SUSPENDED_DOWN_AFTER}\n" in script
     assert f"handed_over={hand_over.MARKER.replace('/data', '$data')}\n" in script
@@ -177,24 +177,24 @@ LARGER = Memory(limit="2Gi")
         (ONE, ONE, {"pod": pod(ONE, ready=False, revision="older")}, "restarts"),
     ],
 )
-def test_every_plan_that_restarts_a_pod_says_how_long_writes_wait(has, wanted, other, told):
+def test_plan_with_a_restart_shows_downtime(has, wanted, other, told):
     facts = facts_of(has, wanted, **other)
     assert told in topology.downtime_notice(wanted, facts, steps_of(wanted, facts))
 
 
 @pytest.mark.parametrize("facts", [nothing(ONE), running(ONE)])
-def test_a_plan_that_restarts_nothing_says_nothing_of_waiting(facts):
+def test_plan_without_a_restart_shows_no_downtime(facts):
     steps = planned(ONE, facts)
     assert any(step.ref.kind == STATEFUL_SET for step in steps)
     assert not topology.downtime_notice(ONE, facts, steps)
 
 
-def test_a_first_pod_that_still_runs_alone_needs_no_other():
+def test_standalone_first_pod_needs_no_other():
     alone = Member("redis-0", "master", ADDRESSES[0], is_alone=True)
     assert members.next_move([alone, Member("redis-1"), Member("redis-2")]).verb is Verb.DONE
 
 
-def test_a_first_pod_that_is_master_against_the_sentinels_is_not_announced():
+def test_first_pod_is_not_announced_if_sentinels_disagree():
     """The master that they name is down, and may have more."""
     first, _master, third = group(1)
     prefers = SentinelState(ADDRESSES[1], preferred=frozenset(ADDRESSES[:1]))
@@ -233,7 +233,7 @@ def after(found: list[Member], move: members.Move, *, is_cut_short: bool) -> lis
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_hand_over_ends_however_it_is_cut_and_marks_only_what_can_no_longer_change(seed):
+def test_interrupted_handover_finishes_and_marks_only_final_data(seed):
     chance = random.Random(seed)  # noqa: S311  nothing secret
     found = group(chance.randrange(3))
     for _turn in range(40):

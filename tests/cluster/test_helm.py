@@ -17,9 +17,7 @@ KEYS = ("password", "exporter-password", "sturdis-password")
 
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
-def test_a_release_with_values_passes_verify_and_grows_as_the_refusal_says(
-    cluster, namespace, tmp_path, profile
-):
+def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path, profile):
     release, spec = Growing(cluster, namespace, tmp_path), tmp_path / "sturdis.yaml"
     environments = {"prod": {"profile": profile, "persistence": {"fsync": "always"}}}
     spec.write_text(json.dumps({"namespace": namespace, "environments": environments}))

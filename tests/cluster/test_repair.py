@@ -58,9 +58,7 @@ def typed(block: str, folder: Path, redis: Faulty) -> None:
     [("full", "sturdis repair"), ("plain", "reading the append only file")],
     ids=["full", "plain"],
 )
-def test_a_damaged_file_on_a_claim_is_mended_as_documented(
-    cluster, tmp_path, tell, profile, logged
-):
+def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, logged):
     examples = tmp_path / "examples"
     examples.mkdir()
     pod = (ROOT / "examples/repair-pod.yaml").read_text()

@@ -47,7 +47,7 @@ def addresses(model):
     return [port["host_ip"] for one in model["services"].values() for port in one.get("ports", ())]
 
 
-def test_compose_reads_the_configuration_that_a_cluster_gets(tmp_path):
+def test_compose_uses_the_kubernetes_configuration(tmp_path):
     spec = {"memory": {"limit": "2Gi"}, "monitoring": {"queues": ["${HOME}"]}}
     assert "has no password" in render(tmp_path, spec, REDIS_PUBLISH_ADDRESS="192.0.2.1").stderr
     model = project(tmp_path)
@@ -60,7 +60,7 @@ def test_compose_reads_the_configuration_that_a_cluster_gets(tmp_path):
     assert printed.stdout == (tmp_path / "compose.yaml").read_text()
 
 
-def test_passwords_are_required_variables_and_let_the_server_be_published(tmp_path):
+def test_passwords_are_required_variables_and_allow_publishing(tmp_path):
     render(tmp_path, ARCHIVED)
     assert "set it in .env" in compose_config(tmp_path).stderr
     render(tmp_path, ARCHIVED, **VARIABLES, REDIS_PUBLISH_ADDRESS="192.0.2.1")
@@ -79,7 +79,7 @@ def test_watch_gets_its_name_and_its_links(tmp_path):
     assert {"--name=shop (prod)", "--link=https://watch.example/$a"} <= set(command)
 
 
-def test_watch_gets_its_urls_and_the_password_of_its_page_from_the_environment(tmp_path):
+def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
     spec = ARCHIVED | {"monitoring": {"watch": {"secret": "env"}}, "ignore": ["workers.none:$a"]}
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="http://127.0.0.1:1/s3cret")
     assert "STURDIS_WATCH_PASSWORD" in compose_config(tmp_path).stderr
@@ -92,7 +92,7 @@ def test_watch_gets_its_urls_and_the_password_of_its_page_from_the_environment(t
     assert "s3cret" not in (tmp_path / "compose.yaml").read_text()
 
 
-def test_a_changed_file_in_another_folder_replaces_the_server_and_keeps_the_volume(tmp_path):
+def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
     render(tmp_path / "one", {})
     render(tmp_path / "two", {"persistence": {"fsync": "always"}})
     before, after = project(tmp_path / "one"), project(tmp_path / "two")
@@ -107,7 +107,7 @@ def test_a_changed_file_in_another_folder_replaces_the_server_and_keeps_the_volu
         ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
     ],
 )
-def test_a_change_that_strands_the_data_is_not_written_unasked(change, said, tmp_path):
+def test_stranding_data_requires_confirmation(change, said, tmp_path):
     render(tmp_path, {})
     assert render(tmp_path, {}, "--check").returncode == 0
     before = (tmp_path / "compose.yaml").read_text()
@@ -140,14 +140,14 @@ def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
         assert re.findall(r"kubectl|sturdis apply|\bpod\b|\bclaim\b|Secret", code) == []
 
 
-def test_the_compose_file_of_an_application_is_not_overwritten_unasked(tmp_path):
+def test_overwriting_a_foreign_compose_file_requires_confirmation(tmp_path):
     (tmp_path / "compose.yaml").write_text("services: {app: {image: app}}\n")
     assert render(tmp_path, {}).returncode == 2
     assert "app" in project(tmp_path)["services"]
 
 
 @pytest.mark.parametrize("spec", [{"topology": "sentinel"}, {"access": {"tlsSecret": "tls"}}])
-def test_what_needs_a_cluster_is_refused(spec, tmp_path):
+def test_rejects_kubernetes_only_features(spec, tmp_path):
     assert "cannot be rendered for Compose" in render(tmp_path, spec).stderr
     assert not (tmp_path / "compose.yaml").exists()
 
@@ -185,7 +185,7 @@ def start_bucket(docker):
 
 @pytest.mark.tier("sandbox")
 @pytest.mark.tier("s3")
-def test_the_jobs_survive_a_kill_a_changed_file_and_the_loss_of_the_volume(tmp_path):
+def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
     spec = ARCHIVED | {"archive": ARCHIVED["archive"] | {"keySecret": "key"}}
     variables = VARIABLES | {"STURDIS_KEY": Key(tmp_path / "key").secret}
     render(tmp_path, spec, **variables)

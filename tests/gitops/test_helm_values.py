@@ -134,7 +134,7 @@ def test_every_value_is_tried():
 
 
 @pytest.mark.parametrize("name", SPECS)
-def test_helm_installs_what_render_makes_of_the_same_spec(name, charts):
+def test_helm_matches_render(name, charts):
     data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
     keys = [key for key in CHOICES if key not in data["environments"]["base"]["unused"]]
     chance = random.Random(name)  # noqa: S311
@@ -216,7 +216,7 @@ def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     assert installed(done) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
 
 
-def test_the_spec_of_a_release_is_read_back_from_what_helm_installed(tmp_path):
+def test_reads_spec_back_from_an_installed_release(tmp_path):
     file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
     write(chart.chart(file), tmp_path)
     given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}

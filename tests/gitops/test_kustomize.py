@@ -45,13 +45,13 @@ def check(file: SpecFile, root: Path) -> None:
     ["", ENVIRONMENTS_DIFFER, PLAIN, PLAIN_STAGE],
     ids=["defaults", "differing", "plain", "plain stage"],
 )
-def test_kustomize_composes_what_we_do(text, tmp_path):
+def test_kustomize_matches_render(text, tmp_path):
     check(specfile.read(text, source="sturdis.yaml"), tmp_path)
 
 
 @given(file=valid_specs.files())
 @settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_kustomize_composes_any_valid_spec_as_we_do(file, tmp_path_factory):
+def test_kustomize_matches_render_for_any_spec(file, tmp_path_factory):
     check(file, tmp_path_factory.mktemp("tree"))
 
 

@@ -25,7 +25,7 @@ def written():
     return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
 
 
-def test_a_change_that_strands_the_data_needs_a_yes(render):
+def test_stranding_data_requires_confirmation(render):
     assert render({}).returncode == 0
     before = written()
     for change, said in [
@@ -43,19 +43,19 @@ def test_a_change_that_strands_the_data_needs_a_yes(render):
     assert render({"name": "jobs"}, "--check").returncode == 0
 
 
-def test_a_second_spec_is_no_rename_and_a_moved_one_is_no_change(render):
+def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
     assert render({}).returncode == 0
     assert render({"name": "two"}, file="two.yaml").returncode == 0
     assert render({}, "--check", file="moved.yaml").returncode == 0
 
 
-def test_an_existing_claim_is_not_dropped_unasked(render):
+def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
     refused = render({"environments": {}})
     assert (refused.returncode, "the claim old" in refused.stderr) == (2, True)
 
 
-def test_a_lost_archiver_another_environment_and_an_old_server_are_warned_of(render):
+def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
     old = {"engine": {"image": "redis:6.2.14"}}
     assert "will refuse to start" in render(old | ARCHIVED, "--env", "stage").stderr
     done = render({})

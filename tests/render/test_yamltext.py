@@ -28,23 +28,23 @@ VALUES = st.recursive(
 
 
 @given(st.dictionaries(STRINGS, VALUES, max_size=4), st.booleans())
-def test_yaml_1_1_and_1_2_read_what_was_written(value, compact):
+def test_round_trips_in_yaml_1_1_and_1_2(value, compact):
     text = yamltext.document(value, "A comment.", compact=compact)
     assert yaml.safe_load(text) == value
     assert YAML(typ="safe", pure=True).load(io.StringIO(text)) == value
 
 
 @given(st.dictionaries(STRINGS, VALUES, max_size=4))
-def test_the_same_value_gives_the_same_bytes(value):
+def test_output_is_deterministic(value):
     assert yamltext.document(value) == yamltext.document(yaml.safe_load(yamltext.document(value)))
 
 
-def test_words_that_need_no_quotes_have_none():
+def test_plain_words_are_unquoted():
     text = yamltext.document({"image": "redis:8.0.5", "path": "/data", "yes": "yes", "on": "1e3"})
     assert text == 'image: redis:8.0.5\npath: /data\n"yes": "yes"\n"on": "1e3"\n'
 
 
-def test_lines_stay_lines():
+def test_multiline_text_keeps_its_lines():
     assert yamltext.document({"script": "a\nb\n"}) == "script: |\n  a\n  b\n"
     assert yamltext.document({"long": "word " * 100}).count("\n") == 1
 
