@@ -2,6 +2,9 @@
 
 render/scripts/election.awk does the same in pods; one table tests both.
 docs/decisions/sentinel.md#who-is-master.
+
+A member is a server of the Sentinel group. Its stamp is a counter stored with its data, which shows
+how far replication had come; stamp.py explains term, sequence and lineage.
 """
 
 from collections import Counter
@@ -72,7 +75,7 @@ def parse_holding(line: str) -> Holding:
 
 
 def as_damaged(holding: Holding, problem: str) -> Holding:
-    """Return `holding` as data that no server loads; writes before its position may be missing."""
+    """Return a copy marked as damaged: no server loads it, and earlier writes may be missing."""
     return structs.replace(holding, state="damaged", problem=problem)
 
 

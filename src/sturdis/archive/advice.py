@@ -21,7 +21,7 @@ class Advice(Struct, frozen=True):
 
     @classmethod
     def of(cls, store: str, server: "Reached") -> "Advice":
-        """Return the commands for a server that was reached."""
+        """Return the advice for a connected server, with its address and login options."""
         return cls.with_commands(store, server.commands, server.name)
 
     @classmethod

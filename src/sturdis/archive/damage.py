@@ -2,6 +2,8 @@
 
 A listing cannot show corruption, so the process that finds it leaves a damage record. Then `status`
 fails, and the archiver starts a new chain.
+
+A chain is a snapshot and the unbroken replication stream after it.
 """
 
 from collections import deque

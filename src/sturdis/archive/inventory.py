@@ -1,4 +1,7 @@
-"""`archive list` and `archive verify`: the chains of an archive, and whether they are intact."""
+"""`archive list` and `archive verify`: the chains of an archive, and whether they are intact.
+
+A chain is a snapshot and the unbroken replication stream after it, stored in numbered segments.
+"""
 
 from collections.abc import Callable, Iterator
 
@@ -47,7 +50,7 @@ def list_chains(address: str) -> tuple[ArchivedChain, ...]:
 
 
 def describe(store: Store, chain: Chain) -> ArchivedChain:
-    """Describe a chain by its names, its first record and its last segment."""
+    """Summarize a chain from its object names, first snapshot record and last segment."""
     size = sum(stored.size for stored in chain.segments)
     count = sum(stored.count for stored in chain.segments)
     first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.begun_ms)
@@ -92,7 +95,7 @@ class Verified(Struct, frozen=True):
     advice: str = ""
     """How to get a restorable latest point again; empty unless this chain's damage prevents it."""
     unknown: str = ""
-    """Why it could not be read, such as a missing key. Its integrity is then unknown."""
+    """Why the chain was not read, such as a missing encryption key. Its integrity is unknown."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:

@@ -1,4 +1,7 @@
-"""Samples the key count of the archived server for each segment's header, and reads it back."""
+"""Samples the key count of the archived server for each segment's header, and reads it back.
+
+A segment is a stored piece of the replication stream. A chain is a snapshot with its segments.
+"""
 
 import time
 from concurrent import futures

@@ -1,6 +1,9 @@
 """The archive format: object names, segment headers and snapshot records.
 
 docs/archive-format.md describes it for readers other than Sturdis.
+
+A segment is a piece of the replication stream, and a chain is a full resync with all segments after
+it. A loss is "accepted" once the user has declared it intended, with `archive accept`.
 """
 
 import re
@@ -143,7 +146,7 @@ class Proof(Struct, frozen=True):
     damaged_chain: str = ""
     """The chain whose damage ended the restore, if that is why it failed."""
     lacks_server: bool = False
-    """Whether it failed because no server could load the archive, so that nothing was compared."""
+    """Whether the test failed because no installed server could load the archive."""
 
     def fails(self, chain: str) -> bool:
         """Return whether this result fails a chain. Damage in another chain does not."""

@@ -66,9 +66,10 @@ def only_queues(archived: str, left_out: Sequence[str]) -> DataError:
 
 
 def restore_problems(store: Store, chains: Sequence[Chain], proof: Proof | None) -> list[str]:
-    """Return why this machine cannot restore the latest point, as far as that is cheap to see.
+    """Return why this machine cannot restore the latest point, using only cheap checks.
 
-    Proofs find the rest. Until the first one, a small archive is read instead.
+    Test restores (`proof` is the last one) find all other problems. Until the first has run, a
+    small archive is searched for keys that no installed server can hold.
     """
     chain = next((chain for chain in reversed(chains) if chain.snapshots), None)
     if chain is None:

@@ -1,4 +1,7 @@
-"""`archive log`: the commands and the accidents that an archive holds."""
+"""`archive log`: the commands and the accidents that an archive holds.
+
+An accident is a bulk deletion of jobs, such as a flush, an obliterate or a drain.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 

@@ -160,7 +160,7 @@ def _msetex(words: Words) -> Sequence[Words]:
 
 
 def _fields_last(words: Words) -> Sequence[Words]:
-    """Move the options of a command on hash fields before FIELDS; Redis 8.4 takes any order."""
+    """Reorder a command such as HSETEX so that FIELDS comes last; Redis 8.4 takes any order."""
     name = words[0].upper()
     start = [word.upper() for word in words].index(b"FIELDS", 2)
     end = start + 2 + int(words[start + 1]) * (2 if name == b"HSETEX" else 1)

@@ -26,7 +26,7 @@ class Kept(Struct, frozen=True):
 
 
 class Expired(Struct, frozen=True):
-    """The objects that only restore points before the retention need."""
+    """The objects that are not needed to restore any point within the retention period."""
 
     since_ms: int
     """Every restore point from this time on stays."""
@@ -41,7 +41,7 @@ class Expired(Struct, frozen=True):
 def prune(
     address: str, days: float, agree: Callable[[Expired], None], *, dry_run: bool = False
 ) -> Expired:
-    """Remove what only restore points before the last `days` need.
+    """Remove the objects that are not needed to restore any point of the last `days` days.
 
     Args:
         address: The store's address.
@@ -60,10 +60,10 @@ def prune(
 def remove_expired(
     store: Store, since: int, agree: Callable[[Expired], None], *, dry_run: bool = False
 ) -> Expired:
-    """Remove the objects that only restore points before `since` (Unix ms) need.
+    """Remove the objects that are not needed to restore any point from `since` (Unix ms) on.
 
     Chains that cannot be read or are of a server at another address stay, and so does the last
-    point before each shrinkage. Nothing is removed if the oldest snapshot that remains is damaged.
+    point before each data loss. Nothing is removed if the oldest snapshot that remains is damaged.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.

@@ -52,7 +52,7 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
 
 
 def _expired_index(names: Sequence[str], chain: str, offset: int) -> list[str]:
-    """Return the parts of the index that end before an offset of a chain."""
+    """Return the objects of the accident index that end before an offset of a chain."""
     parts = {name: start for name in names if (start := layout.parse_index(name))}
     begun = [name for name, start in parts.items() if start <= (chain, offset)]
     return begun[:-1] if begun and parts[begun[-1]][0] == chain else begun

@@ -1,4 +1,8 @@
-"""Reads and writes the objects of an archive, and verifies their checksums and hashes."""
+"""Reads and writes the objects of an archive, and verifies their checksums and hashes.
+
+A segment is a piece of the replication stream, and a chain is a snapshot with the segments after
+it. A record holds a snapshot's metadata. The marker is the object that identifies an archive.
+"""
 
 import contextlib
 import hashlib

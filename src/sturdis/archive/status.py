@@ -1,4 +1,7 @@
-"""`archive status`: compares what is in the store with the server that takes the writes."""
+"""`archive status`: compares what is in the store with the server that takes the writes.
+
+A chain is a snapshot and the unbroken replication stream after it. A proof is a test restore.
+"""
 
 import time
 from collections.abc import Mapping, Sequence

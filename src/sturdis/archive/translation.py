@@ -71,7 +71,7 @@ class Translator:
         yield crc.to_bytes(records.CHECKSUM_BYTES, "little")
 
     def after_snapshot(self) -> bytes:
-        """Return the commands that add what the format of the snapshot has no place for."""
+        """Return the commands that set hash field expiries, which the older RDB format lacks."""
         return bytes(self._field_expiries)
 
     def stream(self, body: bytes) -> bytes:
@@ -164,7 +164,7 @@ class Translator:
         return (restore, *(self._complete(key, value) if value else ()))
 
     def _follow(self, words: Words) -> Sequence[Words]:
-        """Apply a translated command to the keys that are left out, and return what to run."""
+        """Track a command's effect on the omitted keys, and return the commands to emit for it."""
         name = words[0].upper()
         if name == b"SELECT":
             self._db = int(words[1])

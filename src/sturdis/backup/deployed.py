@@ -68,7 +68,7 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
 
 
 def _as_deployed(loss: Loss, advice: Advice) -> Loss:
-    """Return a loss with commands that run in the cluster, since this machine may lack the keys."""
+    """Return a loss whose advice runs in Kubernetes: this machine may not open the store."""
     into = (advice.target, *advice.options)
     restore = restore_command(advice.store, loss.named_queues, into, (loss.point, "--only"))
     accept = PLAIN.sturdis("archive", "accept", *advice.options, "--to", loss.point)

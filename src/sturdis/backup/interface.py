@@ -172,7 +172,10 @@ class Backup(Protocol):
         """Restore the latest point into a scratch server, compare, and store the result."""
 
     def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
-        """Remove what no point of the last `days` needs; `agree` raises to cancel."""
+        """Remove the objects not needed to restore the last `days` days.
+
+        `agree` is called first, and raises to cancel.
+        """
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
         """Accept losses as intended, optionally only in `queues` or at `point`."""

@@ -176,7 +176,7 @@ def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
 
 
 def _unseen_restart(chain: ArchivedChain, link: Link) -> Loss | None:
-    """Return the end of the archive as a possible loss, if the server does not continue it."""
+    """Return a possible loss at the archive's end if the server's replication history differs."""
     info = client.info(link, "replication")
     if isinstance(info, Unseen) or is_of_server(chain, info):
         return None

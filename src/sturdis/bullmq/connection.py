@@ -98,7 +98,7 @@ const worker = new Worker('myqueue', async (job) => job.data, {{
 }});
 worker.on('error', console.error);
 """
-"""Also JavaScript: parameters get their types from defaults, since annotations would not run."""
+"""Template of the Node code. Types come from default values, so it is valid JavaScript too."""
 
 CLUSTER_TYPESCRIPT = """\
 import {{ Queue, Worker }} from 'bullmq'; // {releases}

@@ -67,12 +67,12 @@ def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
 
 
 def for_jobs(possible: Sequence[int], *, is_paused: bool) -> int:
-    """Return a release that changes jobs as all `possible` ones do; 0 if they differ."""
+    """Return the release whose job layout suits all `possible` releases; 0 if none does."""
     if len(possible) == 1:
         return possible[0]
     return 6 if tuple(possible) == (5, 6) and not is_paused else 0
 
 
 def for_pausing(possible: Sequence[int]) -> int:
-    """Return a release that pauses queues as all `possible` ones do; 0 if they differ."""
+    """Return the release whose way of pausing suits all `possible` releases; 0 if none does."""
     return possible[0] if len(possible) == 1 or KNOWN[-1] not in possible else 0

@@ -185,7 +185,11 @@ def may_outlive_parent(policy: bytes) -> bool:
 
 
 def is_deduplication_stale(name: bytes, owner: JobFields, owner_name: bytes | None) -> bool:
-    """Return whether no job will delete a key without expiry; `owner_name` is the job's `deid`."""
+    """Return whether a deduplication key without a TTL will never be deleted.
+
+    `owner` is the job that the key points to, and `owner_name` that job's `deid` field. The key is
+    stale if the job is gone, has finished, or has another deduplication id.
+    """
     return not owner.timestamp or bool(owner.finishedOn) or owner_name not in (None, name)
 
 

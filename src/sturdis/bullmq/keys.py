@@ -70,8 +70,11 @@ STATES = (
     State("waiting", "wait", "LLEN"),
     State("waiting-children", "waiting-children", "ZCARD"),
 )
-"""BullMQ 5 and older move the waiting jobs of a paused queue to `paused`; 6 leaves them in `wait`,
-and does not count those in `paused`."""
+"""All job states.
+
+BullMQ 5 and older move the waiting jobs of a paused queue to `paused`. BullMQ 6 leaves them in
+`wait`, and does not count those in `paused`.
+"""
 
 
 RedisType = Literal["hash", "list", "set", "stream", "string", "zset"]
@@ -141,7 +144,10 @@ PART_TYPES: Mapping[str, RedisType] = {
 """The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
 
 RESERVED = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
-"""Suffixes that are never job ids. The four exceptions can be, if the queue lacks that key."""
+"""Key suffixes that are never job ids.
+
+`delay`, `limiter`, `meta-paused` and `priority` can be job ids, if the queue lacks that key.
+"""
 
 ONLY_OF_BULLMQ = frozenset(
     {b"events", b"marker", b"meta", b"pc", b"prioritized", b"waiting-children"}

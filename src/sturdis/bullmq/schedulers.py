@@ -201,7 +201,10 @@ def _number(value: object) -> int:
 
 
 def restart_times(scheduler: Scheduler) -> Iterator[int]:
-    """Yield candidate times for a restart job's id; finished jobs may occupy the first ones."""
+    """Yield candidate times for the id of the job that restarts a dead scheduler.
+
+    Finished jobs may already have the ids with the first times.
+    """
     return itertools.count(scheduler.due_ms, scheduler.every or 1)
 
 

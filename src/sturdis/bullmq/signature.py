@@ -61,10 +61,10 @@ _STATUS_WITH_PHRASE = re.compile(
     r"|Service Unavailable|Gateway Time)"
 )
 _STATUS = re.compile(r"[45][0-5]\d")
-"""The failures of HTTP and SMTP."""
+"""Matches the 4xx and 5xx status codes of HTTP and SMTP."""
 
 _CONTEXT = 80
-"""Characters before a number that may show it to be a code."""
+"""How many characters before a number are searched for a word that marks it as an error code."""
 
 _LETTERS_ONLY_ID = re.compile(r"[a-f]{7,}|[a-z]{21,}")
 _SYLLABLES = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")

@@ -28,7 +28,7 @@ def _similar(wanted: str, candidate: str) -> float:
 
 
 def question(queue: Queue) -> str:
-    """Return `did you mean mails?`, with how to name another database."""
+    """Return `did you mean mails?`, plus a hint on the address if it is in another database."""
     name = printable(queue.name if queue.prefix == "bull" else queue.base)
     if queue.db is None:
         return f"did you mean {name}?"

@@ -235,7 +235,7 @@ class CopyFolder:
 def installed_server(folder: Path) -> str | None:
     """Return the installed server of the release that wrote a copy; None if there is none.
 
-    It is never the program that the copied server names itself.
+    The executable path that the copied server reports is never used.
     """
     record = data_folder.read_record(folder)
     with contextlib.suppress(ServerError):

@@ -80,7 +80,7 @@ class Baseline:
         return None
 
     def keep(self, path: Path, found: Mapping[Queue, Sighting]) -> None:
-        """Make an export file the baseline. It stays readable after it is removed."""
+        """Make an export file the baseline. The file is held open, so the caller may delete it."""
         self.close()
         if self.full_every_ms:
             self.file, self.queues = path.open("rb"), found

@@ -1,4 +1,8 @@
-"""`archive list`, `verify`, `status`, `prune` and `accept` for a store of exports."""
+"""`archive list`, `verify`, `status`, `prune` and `accept` for a store of exports.
+
+An export's record is its metadata. The journal logs job changes between two exports, in segments.
+An accident file holds the jobs that one deletion, such as a flush, took from the server.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -198,7 +202,7 @@ def _delays(newest: Record, listing: Listing) -> Iterator[str]:
 def _since(
     store: Store, newest: Record, masters: Masters, problems: list[str], *, is_source: bool = True
 ) -> Findings:
-    """Return the losses since the newest export. If it is damaged, append to `problems`."""
+    """Return the losses since the newest export. Damage in the store is added to `problems`."""
     try:
         with temporary_folder("status") as folder:
             scratch = FolderStore(str(folder))

@@ -70,7 +70,7 @@ def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
 
 
 def name_on(link: Link, exported: Queue) -> Queue:
-    """Return the name of an exported queue on a connection, whose address may name one database."""
+    """Return an exported queue as `link` addresses it: `db` is None for the link's database."""
     db = exported.db or 0
     return Queue(exported.prefix, exported.name, None if link.is_of_db or db == link.db else db)
 

@@ -28,7 +28,7 @@ def with_returns(
     masters: Masters,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> tuple[Loss, ...]:
-    """Return an export's unaccepted losses, each with the queues restored by now.
+    """Return an export's unaccepted losses, with `back` set to the queues restored by now.
 
     Raises:
         ArchiveError: `archive.store`.

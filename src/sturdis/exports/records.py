@@ -1,4 +1,8 @@
-"""Object names and JSON records in a store of exports. See docs/archive-format.md."""
+"""Object names and JSON records in a store of exports. See docs/archive-format.md.
+
+A record describes an export file, or the file of an accident: the jobs that one deletion took. The
+journal logs job changes between two exports. The user "accepts" a loss that was intended.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -73,7 +77,10 @@ class Loss(Struct, frozen=True):
     """Jobs that the server no longer has."""
 
     export_ms: int
-    """The time in the accident's object names. Earlier releases: the export before the loss."""
+    """The time in the accident's object names, which identifies this loss.
+
+    Earlier Sturdis releases stored no accidents, and used the time of the export before the loss.
+    """
     queues: tuple[Queue, ...]
     jobs: int
     is_major: bool
@@ -207,7 +214,7 @@ class Record(Struct, frozen=True, kw_only=True):
     journal_ms: int = 0
     """The longest delay until the journal has a new job; 0 if there is no journal."""
     compared_since_ms: int | None = None
-    """The time of the export from which accidents are stored; None in earlier releases."""
+    """Accidents are stored for the time since this export. None in older Sturdis releases."""
     missed: tuple[MissedEvents, ...] = ()
     """The most recent journal gaps and evictions."""
     accident: Accident | None = None

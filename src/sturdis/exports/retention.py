@@ -1,4 +1,8 @@
-"""Decides which losses keep their jobs in the store, and which objects may be pruned."""
+"""Decides which losses keep their jobs in the store, and which objects may be pruned.
+
+A loss is major if jobs were certainly lost, and minor if they may have been removed on purpose. It
+is accepted once the user has declared it intended. A record is an export's metadata.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
 

@@ -1,4 +1,7 @@
-"""`archive run --exports`: stores exports of all queues and the journal, and maintains them."""
+"""`archive run --exports`: stores exports of all queues and the journal, and maintains them.
+
+The journal is the log of job changes between two exports, built from BullMQ's events.
+"""
 
 import math
 import time

@@ -1,6 +1,9 @@
 """Reads and writes the objects of a store of exports.
 
 Every function raises `ArchiveError` with the code `archive.store` if the store fails.
+
+Each export is a file of jobs plus a record, its JSON metadata. The jobs that an accident (such as a
+flush) deleted are stored in the same way.
 """
 
 import hashlib
@@ -87,9 +90,9 @@ def openable(store: Store, found: Listing) -> Listing:
 
 
 def listing_for(store: Store, record: Record) -> Listing | None:
-    """Return a partial listing for the export after `record`; None if objects are missing.
+    """List only the objects that the next export needs; None if `record` or the marker is gone.
 
-    This avoids listing a large store. Sizes are 0, and only open major losses are looked up.
+    This avoids listing a large store. Sizes are 0, and only unrestored major losses are looked up.
     """
     names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD)]
     if not all(stores.exists(store, name) for name in names):

@@ -1,4 +1,8 @@
-"""Takes one export of all queues, and stores it only if it is complete."""
+"""Takes one export of all queues, and stores it only if it is complete.
+
+A record is an export's metadata, and the journal logs job changes between two exports. Jobs that
+were deleted since the previous export are stored too, grouped by cause ("accident").
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
@@ -169,9 +173,9 @@ def _last_export(store: Store, known: Record | None) -> tuple[Listing, Record | 
 def _with_returns(
     store: Store, listing: Listing, previous: Record, link: Link, checkpoint: Checkpoint
 ) -> tuple[Loss, ...]:
-    """Return the previous record's losses, each with the queues restored by now.
+    """Return the previous record's losses, with `back` set to the queues restored by now.
 
-    This comes before the next export, so that lost jobs are released only once that has them.
+    This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
     with Masters(link) as masters:
         return losses.with_returns(store, listing, previous, masters, checkpoint)

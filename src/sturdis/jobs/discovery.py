@@ -46,7 +46,7 @@ def find_again(
 ) -> tuple[list[QueueSnapshot], Coverage]:
     """Find all queues except `skipped`, with fewer commands than `find`.
 
-    The queues that an earlier search has found stand in for a sample of the keys.
+    The queues in `known`, from an earlier search, are read directly instead of sampling keys.
     """
     searched = search.search_names(
         masters, own_db_only=masters.entry.is_of_db, any_bytes=True,

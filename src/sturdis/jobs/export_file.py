@@ -43,7 +43,7 @@ class LineFile(FileIO):
 
 @contextmanager
 def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
-    """Raise the failure to write a file as `output.file`."""
+    """Convert an OSError in the block into `output.file`. `effect` names its consequence."""
     try:
         yield
     except OSError as error:

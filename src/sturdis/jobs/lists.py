@@ -19,7 +19,7 @@ OVERLAP = 100
 """Entries that are read again, to find the end of the previous page after the list has shifted."""
 
 WATCHED = 200
-"""Entries by which each page of a `ListWatch` advances."""
+"""The page size of a `ListWatch`, not counting the overlap with the previous page."""
 
 MOST_SEARCHES = 10
 """How often a walk may search from the head for its lost position before it gives up."""
@@ -143,7 +143,7 @@ class ListWalk:
             start += self._page
 
     def _find(self, previous: set[bytes], start: int) -> _Page | None:
-        """Return the page at an index, if the walk can continue in it."""
+        """Read the page at index `start`; None if it does not overlap the `previous` page."""
         page = self._read(previous, start)
         return page if page.known or not previous else None
 
@@ -164,8 +164,8 @@ class ListWalk:
 class ListCursor:
     """A position in a list, counted from the tail, where workers take the next job.
 
-    Each job that a worker takes moves all others towards the tail, so the cursor may be further
-    than it knows. A window therefore counts only if it begins with an entry that was passed before.
+    Each job that a worker takes shifts all others towards the tail, so reading from the saved index
+    could skip entries. A window (one LRANGE) is only used if it begins with an entry seen before.
     """
 
     def __init__(self, link: Link, key: str) -> None:

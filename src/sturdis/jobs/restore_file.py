@@ -100,7 +100,7 @@ def database_of(line: QueuePart) -> int | None:
 
 
 def queue_of(line: QueuePart) -> Queue:
-    """Return the queue of a line, as `Saved` names it."""
+    """Return the queue of a line, with `db` None for database 0, as in the keys of `Saved`."""
     db = database_of(line)
     return Queue(line.prefix, line.queue, line.db if db is None else db or None)
 

@@ -1,4 +1,7 @@
-"""Decides whether and how a lost job is restored. Every kind of backup uses these rules."""
+"""Decides whether and how a lost job is restored. Every kind of backup uses these rules.
+
+A job's fate is that decision: either it is restored, or the fate names the reason why not.
+"""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -73,9 +76,9 @@ def fate_of(known: Knowledge, policy: Policy) -> Fate:
 
 
 def names_its_work(job: str) -> bool:
-    """Return whether a later job with the same id is the same work.
+    """Return whether a job id is custom, so that a later job with that id is the same work.
 
-    That holds for a custom id. Generated ids start again at 1 after a queue was deleted.
+    Generated ids show nothing, since they start again at 1 after a queue was deleted.
     """
     return not job.isdecimal()
 

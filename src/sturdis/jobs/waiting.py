@@ -65,7 +65,7 @@ class Waiter(AbstractContextManager["Waiter"]):
         return bool(ready or follower.subscriptions) or not is_blocked
 
     def _block(self, follower: Follower, masters: Masters) -> bool:
-        """Have every stream watched; return False if there are too many groups."""
+        """Send a blocking XREAD per group of streams; return False if there are too many."""
         groups = {
             (str(link.address), frozenset(names)): (link, db, names)
             for link, db, names in follower.groups(masters)

@@ -24,7 +24,7 @@ from sturdis.render import scripts
 PACKAGES = ("@bull-board/express", "bullmq")
 
 INSTALL = ("npm", "install", *PACKAGES, "ioredis")
-"""BullMQ 6 needs ioredis and does not install it."""
+"""The command that installs bull-board, plus ioredis, which BullMQ 6 needs but omits."""
 
 SCRIPT = Path(scripts.__file__).with_name("board.mjs")
 

@@ -172,7 +172,10 @@ class Change:
 
     @property
     def _file(self) -> str:
-        """The export's name when removing unfinished jobs, which a restore reruns; else empty."""
+        """The export's id if unfinished jobs are being saved and removed; otherwise empty.
+
+        The server records the id, since restoring such jobs makes them run.
+        """
         would_run = self.action == "remove" and self._state not in FINISHED
         return self.export.name if would_run and self.export.path is not None else ""
 

@@ -20,7 +20,11 @@ Ranked = Iterable[tuple[bytes, int]]
 
 
 class Index:
-    """Job ids on disk. After its queue's pass, every job that is not postponed is written."""
+    """The job ids of an export, on disk.
+
+    Each queue is written in one pass. After it, all its jobs count as written except the parents
+    that were postponed.
+    """
 
     def __init__(self, database: sqlite3.Connection, queues: Iterable[Queue]) -> None:
         self._database = database

@@ -25,7 +25,7 @@ from sturdis.queues.export_index import Index, Ranked
 from sturdis.redis.client import KEYS_A_STEP, Link, ask, steps
 
 LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
-"""In the direction in which jobs move, so that a walk over all three meets each job."""
+"""The list states with their key suffixes, in the order that jobs move, so a walk misses none."""
 
 ORPHAN_CHECKS = 3
 """Walks over the lists that must miss an unchanged job before it counts as orphaned."""

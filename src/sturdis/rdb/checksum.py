@@ -131,7 +131,7 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
 
 
 def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
-    """Return the verdict on an RDB whose checksum fits once its header names another format."""
+    """Return a verdict if the checksum shows that the header's version is damaged; else None."""
     for end in possible_ends(data):
         has_room = end > records.HEADER_BYTES + CHECKSUM_BYTES
         if not has_room or data[end - CHECKSUM_BYTES - 1] != records.EOF:
@@ -157,7 +157,7 @@ def _hidden(data: Data, end: int, format_: servers.Format) -> str:
 
 
 def hides_commands(data: Data, verdict: Verdict) -> bool:
-    """Return whether the records of an RDB end before the checksum that fits it. 10 s for 1 GB."""
+    """Return whether extra bytes lie between an RDB's end and a valid checksum. 10 s for 1 GB."""
     try:
         return verdict.checksum is Checksum.RIGHT and _read_to_end(data).end < verdict.end
     except RecordError:

@@ -34,9 +34,9 @@ _TAPS = tuple(power for power in range(1, _DEGREE + 1) if _P >> power & 1)
 
 _BLOCK_BITS = 1 << 18
 _ZEROS = bytes(4)
-"""Of 40 zero bits in a row, at least four bytes are aligned."""
+"""The search pattern for 40 zero bits in a row, which always include four whole zero bytes."""
 _OVERLAP = 16
-"""Bytes of a block that are searched with the next one: room for zeros and the 64 bits behind."""
+"""Overlap between two searched blocks, in bytes: enough for a zero run and the next 64 bits."""
 
 
 @dataclass(frozen=True)

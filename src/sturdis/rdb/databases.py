@@ -113,7 +113,10 @@ class Database:
             self._bytes += min(record.end - record.start, _TYPICAL_BYTES)
 
     def add_gap(self, size: int) -> None:
-        """Note a gap. If the missing keys fit into it, another database may follow."""
+        """Record `size` unreadable bytes.
+
+        If they could hold all remaining keys of this database, they may also hide a SELECTDB.
+        """
         missing = self.announced - self.keys
         average = self._bytes / self.keys if self.keys else 0
         if self._first_doubtful is None and missing * average < 2 * size:

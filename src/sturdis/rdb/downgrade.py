@@ -1,6 +1,6 @@
 """Rewrites the records of Redis 7.4 and later in the format of Redis 7.2, which Valkey reads too.
 
-docs/decisions/servers.md#newer-archives.
+That is called the shared format here. See docs/decisions/servers.md#newer-archives.
 """
 
 from collections.abc import Iterator, Sequence
@@ -46,7 +46,7 @@ class NewerType(NamedTuple):
 
 
 def shared_format(format_: Format) -> Format:
-    """Return the format to write instead of this one; Valkey's own stays."""
+    """Return the shared format in place of a newer Redis format; any other one unchanged."""
     return SHARED if format_.magic == "REDIS" and format_.version > SHARED.version else format_
 
 
@@ -121,7 +121,10 @@ def read_dump(payload: bytes) -> tuple[Reader, Record]:
 
 
 def as_dump(payload: bytes, value: Value | None = None) -> bytes:
-    """Return the output of DUMP or FUNCTION DUMP in the shared format, or with another value."""
+    """Convert a newer Redis' DUMP or FUNCTION DUMP payload to the shared format.
+
+    `value`, if given, replaces its content. Payloads of other servers are returned unchanged.
+    """
     version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
     if not SHARED.version < version < _FIRST_OF_VALKEY:
         return payload

@@ -62,9 +62,10 @@ def redis_has(format_: Format | None, kind: int) -> bool:
 
 
 def value_types(format_: Format | None) -> dict[int, Skip]:
-    """Return the types of a format, but for template hashes, which `templates` reads.
+    """Map each value type of a format to the function that skips such a value.
 
-    Types of later formats are left out: the fewer there are, the less damage passes for a record.
+    Template hashes are left to `templates`. Types of later formats are left out, so that damage is
+    less likely to be mistaken for a record.
     """
     types = _SHARED | {kind: skip for kind, skip in _REDIS.items() if redis_has(format_, kind)}
     if format_ is None or is_newer(format_):

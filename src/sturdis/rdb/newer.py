@@ -58,7 +58,7 @@ def _is_opcode_or_encoded_key(data: Data, at: int) -> bool:
 
 
 def has_text_key(data: Data, at: int) -> bool:
-    """Return whether a key follows the byte at an offset, as it does the type of a record."""
+    """Return whether a plausible text key follows the supposed type byte at offset `at`."""
     try:
         size, start = encoding.length(data, at + 1)
     except (IndexError, ValueError):

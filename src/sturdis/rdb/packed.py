@@ -159,7 +159,7 @@ def zipmap(data: bytes) -> list[bytes]:
 
 
 _ZIPMAP_LONG = 254
-"""As a size: it follows in four bytes. As the number of fields: they are not counted."""
+"""A zipmap's escape byte: a four-byte length follows, or in the header, the count is unknown."""
 
 
 def _require_frame(data: bytes, header: int, name: str) -> None:

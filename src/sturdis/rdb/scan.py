@@ -141,9 +141,9 @@ def _readable(keys: list[bytes | None]) -> tuple[bytes, ...]:
 
 
 def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
-    """Yield records of unknown types in a gap: where they are many, reading does not resume.
+    """Yield the records of unknown types inside a gap, which a newer server may have written.
 
-    One counts if it follows a packed collection, which damage does not produce by chance.
+    Only those after a valid packed collection count, since damage does not produce one by chance.
     """
     for beginning in _BEGINNING.finditer(reader.data, start, end):
         if reader.data[beginning.start()] not in values.PACKED:
@@ -176,7 +176,7 @@ that Redis 4 and later do not write do not count.
 """
 
 _TORN_EXPIRY = b"\x01\x00\x00"
-"""The end of an expiry whose beginning is damaged. Its key would never expire."""
+"""The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
 
 _FIELDS_LIKE_KEYS = 2
 """How many trailing fields of a damaged hash can be mistaken for string records."""
@@ -214,7 +214,7 @@ def _doubtful(reader: Reader, start: int) -> list[Record]:
 
 
 def _may_be_torn(reader: Reader, at: int) -> bool:
-    """Return whether a record's type and expiry may belong to a damaged sector that ends there."""
+    """Return whether a sector ends before a record's key, so its type or expiry may be damaged."""
     record = reader.read(at)
     sector_end = at - at % damage.SECTOR + damage.SECTOR
     return record.key is not None and sector_end <= record.value - len(record.key)

@@ -22,7 +22,7 @@ _QUICKLIST, _PLAIN_NODE = 18, 1
 
 _MODULES = (6, 7)
 _MAY_BE_EMPTY = (*layouts.STREAMS, *_MODULES, layouts.ARRAY, layouts.GCRA)
-"""Types that may have no element in the sense of `elements`; others are deleted when empty."""
+"""Types for which `elements` may yield nothing. Servers delete empty keys of other types."""
 
 _UNIQUE = {
     **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),

@@ -1,4 +1,8 @@
-"""Chooses the accident in the stream that `latest` and `before:` mean for a restore of queues."""
+"""Chooses the accident that `--to latest` or `--to before:KIND` means in a restore of queues.
+
+An accident is a bulk deletion of jobs in the archived replication stream, or a restart that lost
+data. A chain is a snapshot and the unbroken stream after it.
+"""
 
 from collections.abc import Iterator, Sequence
 

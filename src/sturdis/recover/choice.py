@@ -1,4 +1,8 @@
-"""Chooses the accidents in a store of exports that a restore undoes."""
+"""Chooses the accidents in a store of exports that a restore undoes.
+
+An accident is a deletion of jobs, such as a flush or a drain. The journal logs job changes between
+two exports. "Earlier releases" are those of Sturdis, which did not store accidents.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import cached_property

@@ -54,7 +54,7 @@ class Part(Struct, frozen=True):
     record: Record
     queues: Sequence[QueueState]
     following: Record | None = None
-    """For an export, the next one. Jobs that it still has were not lost between the two."""
+    """The export after this one; None for an accident. Jobs that it still has were not lost."""
     store: Store | None = None
     """The temporary store with the file, if the backup has not recorded the accident yet."""
     is_named: bool = False
@@ -185,7 +185,10 @@ class _Comparison:
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """Whether the next job of a scheduler is needed to make it fire again."""
         self._left_out: dict[Queue, tuple[str | None, str]] = {}
-        """Per queue, the last listed job that is not restored, and the job ahead of it."""
+        """Per queue, the last job omitted from its list, and the id ahead of that job.
+
+        The job behind the omitted one inherits that id as its place.
+        """
         self._by_priority: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
         self._file = ""

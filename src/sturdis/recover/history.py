@@ -66,7 +66,7 @@ class Job(Struct, gc=False):
     writes: tuple[Words, ...] = ()
     """Commands since the export. The key is replaced by its suffix, such as `logs`."""
     undoes: "Loss | None" = None
-    """The loss that is undone once this job is in a state again."""
+    """The earlier loss of this job, which counts as restored once the job is in a state again."""
     deduplication_id: bytes = b""
 
 
@@ -202,7 +202,10 @@ class History:
         return fate == "lost" and bool(gone or ended or (went_back and unset))
 
     def keep_unwritable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
-        """Set the ids of jobs that no export can hold. Return whether earlier ones were lost."""
+        """Record the current ids of Bull jobs that cannot be exported, such as `meta`.
+
+        With `is_loss`, recorded ids that are now gone count as lost. Return whether there were any.
+        """
         lost = self._unwritable.difference(ids) if is_loss else set()
         self._unwritable = set(ids)
         self.lost_unwritable |= lost

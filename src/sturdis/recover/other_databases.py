@@ -37,9 +37,9 @@ def left_out(
     warn: Callable[[str], None],
     restored: Collection[Queue],
 ) -> list[LeftOut]:
-    """Return what the requested queues have lost in other databases, the newest first.
+    """Return the requested queues' losses in databases other than the target's, newest first.
 
-    `restored` are queues that the restore takes from there into the target's database.
+    Queues in `restored` are skipped, since the restore moves them into the target's database.
     """
     if server is None or not server.address.is_of_db:
         return []

@@ -1,4 +1,7 @@
-"""The input and output of every `Source`: the user's choices, and each queue's outcome."""
+"""The input and output of every `Source`: the user's choices, and each queue's outcome.
+
+An accident is a bulk deletion of jobs. A job's fate says whether it is restored, and if not, why.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Sequence

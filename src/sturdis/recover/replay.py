@@ -1,4 +1,8 @@
-"""Replays the archived stream into each queue's `History`, starting from a scratch server."""
+"""Replays the archived stream into each queue's `History`, starting from a scratch server.
+
+A scratch server is a temporary one that has loaded the archive. A chain is a snapshot and the
+unbroken replication stream after it. An accident is a bulk deletion of jobs.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress

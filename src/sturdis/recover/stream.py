@@ -1,6 +1,9 @@
 """Finds the jobs that accidents and restarts took in the replication archive, and exports them.
 
 It needs the archive and a scratch server, but not the live one: docs/restore.md.
+
+An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
+after it, stored in segments. A gap lies between two chains.
 """
 
 import hashlib
@@ -59,7 +62,7 @@ class UndoRequest:
 
 
 class _Span(Struct, frozen=True):
-    """The part of a chain from an offset and after a time."""
+    """The segments of a chain that end after both `offset` and `time_ms`."""
 
     chain: Chain
     offset: int = 0
@@ -192,7 +195,7 @@ class Search:
 
     @cached_property
     def _hit_in_gaps(self) -> dict[str, set[Queue]]:
-        """The queues that `archive status` reports for the gap after each chain."""
+        """The queues that certainly lost jobs in the restart after each chain, by chain name."""
         hit: dict[str, set[Queue]] = defaultdict(set)
         for loss in shrinkage.reviewed(self._store).losses if self._spans[1:] else ():
             if loss.cause == "restart" and not loss.unknown:
@@ -297,7 +300,7 @@ def _file_name(events: Sequence[Event]) -> str:
 
 
 def _relinked(line: QueuePart, renames: Renames) -> QueuePart:
-    """Return a line with the new ids of parents and children that an earlier run has renamed."""
+    """Update a job's references to parents and children that an earlier restore gave new ids."""
     if isinstance(line, JobLine) and renames.conflicts:
         return replace(renames.apply(line), id=line.id, place=line.place)
     return line

@@ -4,6 +4,8 @@ Everything before the first gap is kept byte for byte. After it, each unit (a si
 transaction) is kept with its database. A command that pops a job by position is rewritten to name
 the job if its unit identifies it, and is otherwise dropped and reported:
 docs/decisions/repair.md#jobs.
+
+An increment is an incremental file of the AOF, and a gap is a damaged range of its bytes.
 """
 
 import re

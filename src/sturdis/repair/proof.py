@@ -245,7 +245,7 @@ class Planner:
     def _prove_deep(
         self, draft: Draft, survey: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan | None:
-        """Look for damage that leaves the syntax valid; None if there is none to repair."""
+        """Plan a repair of damage with valid syntax, such as duplicated writes; else None."""
         self._report_step("reading each command")
         deep = self._draft(draft.parts.files, deep=True)
         if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):

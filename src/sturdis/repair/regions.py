@@ -340,7 +340,7 @@ class _Search:
         return match.end() if match else at + 1
 
     def _has_multi(self, start: int, end: int) -> bool:
-        """Return whether a transaction begins between units from `start` to `end`."""
+        """Return whether there is a MULTI between the offsets `start` and `end`."""
         return _MULTI.search(self._text, start, end) is not None
 
     def _is_real(self, start: int, run: Run) -> bool:

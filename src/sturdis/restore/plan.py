@@ -1,4 +1,8 @@
-"""Parses restore points, and selects the objects of an archive that one needs."""
+"""Parses restore points, and selects the objects of an archive that one needs.
+
+A chain is a snapshot and the unbroken replication stream after it, stored in numbered segments. An
+accident is a bulk deletion of jobs, such as a flush or a drain.
+"""
 
 import re
 from collections.abc import Callable, Collection, Sequence
@@ -349,8 +353,8 @@ def scratch_server(
 ) -> Server:
     """Choose the best of the servers that can read a snapshot. Ties go to the first.
 
-    It should know every command of the archived release, then have a DUMP format that the target
-    accepts, then be of the archived release line.
+    The criteria, by priority: the server knows every command of the archived release; the target
+    accepts its DUMP format; it is of the archived release line.
     """
 
     def rank(server: Server) -> tuple[bool, bool, bool]:

@@ -1,4 +1,8 @@
-"""Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive."""
+"""Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive.
+
+An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
+after it, and a gap is the time between two chains.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache, partial

@@ -1,6 +1,9 @@
 """`restore --replace`: replace all data of a running, archived server at once.
 
 Its own archive keeps what is replaced, so a second restore undoes the first.
+
+The new keys are first copied ("staged") into unused ("spare") databases, and then activated with
+SWAPDB. The key `swap.MARK` marks a database as a staging one.
 """
 
 import dataclasses
@@ -185,7 +188,7 @@ class _LiveServer:
 
     @contextmanager
     def staging(self, planned: Swap) -> Iterator[None]:
-        """Mark the spare databases, and empty those that are still marked afterwards."""
+        """Mark the spare databases for the block. At its end, flush any not swapped in."""
         spares = planned.spares.values()
         if set(spares) & set(self.keys()):
             raise _spare_taken(self._address)
@@ -252,7 +255,7 @@ class _LiveServer:
         raise _spare_taken(self._address)
 
     def _marks(self, spares: Mapping[int, int]) -> list[Command]:
-        """Return the commands that write into each database the mark that names its spare."""
+        """Return the commands that set `swap.MARK` in each database, naming `spares[db]`."""
         commands: list[Command] = []
         for db, spare in spares.items():
             commands += [("SELECT", db), ("SET", swap.MARK, swap.mark(spare, self._token))]

@@ -135,7 +135,10 @@ def _store(
 
 
 def _snapshot_release(program: Server, wanted: str) -> str:
-    """Return the release to record for a new snapshot; refuse one that `wanted` may not read."""
+    """Return the release to record for a snapshot that `program` writes.
+
+    Raise `server.missing` if the archived release, `wanted`, might not be able to read it.
+    """
     release, archived = str(program.release), servers.parse_release(wanted)
     if archived is not None and archived.too_old:  # it gets its data by value in any case
         return release

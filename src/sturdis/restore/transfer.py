@@ -138,7 +138,7 @@ class Transfer:
         return [key for key, deadline in zip(keys, deadlines, strict=True) if deadline]
 
     def _require_repeats(self, answers: dict[bytes, Reply]) -> None:
-        """Raise the first refusal, unless it is of a key that an earlier batch has copied."""
+        """Raise the first error reply, except for keys that an earlier batch already copied."""
         refused = {key: answer for key, answer in answers.items() if isinstance(answer, ErrorReply)}
         self._log.amend(self._db, [key for key in answers if key not in refused])
         repeated = self._log.among(self._db, list(refused))
@@ -186,7 +186,7 @@ def require(reply: Reply, what: str, address: Address) -> None:
 
 
 def in_use(address: Address, why: str, wanted: str) -> TargetError:
-    """Return the error that the target is not empty and idle; `wanted` is what it would take."""
+    """Return the error that the target is in use. `wanted` says what to retry with instead."""
     return TargetError(
         "target.in_use",
         f"{address} is in use",

@@ -2,6 +2,9 @@
 
 The index only saves reading the stream. Whatever it does not cover, such as the chains of earlier
 releases, is read from the segments: docs/decisions/archive.md#the-index-of-accidents.
+
+A chain is a snapshot and the replication stream after it, and an accident is a bulk deletion of
+jobs. The index holds traces: summaries of the writes that delete, pause or resume.
 """
 
 import sqlite3
@@ -26,7 +29,7 @@ from sturdis.errors import ArchiveError
 ANY_PREFIX = b""
 
 Read = Callable[[Chain], Iterable[Segment]]
-"""Yields the segments of a chain, which has only the objects that must be read."""
+"""A function that yields a chain's segments. The chain it gets lists only the needed objects."""
 
 
 class Part(Struct, kw_only=True):
@@ -118,9 +121,9 @@ class Index:
     def traces(
         self, chain: Chain, read: Read, bases: Collection[bytes] = (), *, flushes_only: bool = False
     ) -> Iterator[Trace]:
-        """Yield the traces of a chain in order: flushes, and those of `bases` or of all queues.
+        """Yield a chain's traces in order: flushes, and changes to the queues `bases` (or all).
 
-        Of several removals of single jobs in a row, only the first is sure to be there.
+        If single jobs were removed several times in a row, the index may have only the first.
         """
         if not chain.segments:
             return
@@ -150,7 +153,7 @@ class Index:
         yield from scanned(at, None)
 
     def _end(self, chain: Chain) -> int:
-        """Return where the stream can be read up to: the index may outlast its last objects."""
+        """Return the end offset of the stored stream. After damage, the index may go further."""
         try:
             return segments.end_place(self._store, chain).offset
         except ArchiveError as error:
@@ -209,7 +212,7 @@ class Counter:
         self._census: Replay[Census] | None = None
 
     def close(self) -> None:
-        """Free what was replayed."""
+        """Release the models that the replay has built, and their temporary database."""
         if self._census is not None:
             self._census.model.close()
         self._states = self._census = None

@@ -2,6 +2,8 @@
 
 The rows are in a temporary SQLite database, which needs the disk only beyond 32 MiB: about 600,000
 jobs.
+
+A gap is a time in which nothing was archived, as during a restart of the server.
 """
 
 import sqlite3
@@ -287,7 +289,7 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
 
 
 def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
-    """Yield the jobs that left a queue in a gap, although its complete events show no end."""
+    """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
     for job in () if events.was_cleaned else before.jobs(queue):
         # A scheduler replaces its next job without an event.
         if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):

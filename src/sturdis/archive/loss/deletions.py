@@ -2,6 +2,9 @@
 
 A script replicates as its effects, so the stream never says `obliterate`. Each call of Bull and
 BullMQ that deletes jobs leaves its own pattern: docs/restore.md#how-accidents-are-found.
+
+An accident is a bulk deletion of jobs. A unit is one command, or one transaction from MULTI to
+EXEC. A queue's base is `prefix:name`, and a key's suffix is the part after the base.
 """
 
 import re
@@ -79,7 +82,7 @@ class Deletion(Struct, frozen=True):
     listed: int | None = 0
     """The jobs in `states` or in the flushed databases; None if they were not counted."""
     is_harmless: bool = False
-    """Whether the writes show that it took only finished jobs, or that Sturdis has saved them."""
+    """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
 
     @property
     def may_lose_jobs(self) -> bool:
@@ -177,7 +180,7 @@ class Detector:
         return self._bases
 
     def learn(self, bases: Iterable[bytes]) -> None:
-        """Recognise these queues too, unless it was given the queues to look at."""
+        """Add custom-prefix queues to the known ones, unless the detector has a fixed list."""
         if self._is_learning:
             self._bases.update(base for base in bases if not is_usual(base))
 
@@ -361,7 +364,7 @@ class _Effects(Struct):
         return [b"meta-paused"] in self.deletes and bool(jobs or [b"id"] in self.deletes)  # Bull
 
     def _silent_kind(self, jobs: int) -> Kind:
-        """Return the call that removed jobs from their states without an event."""
+        """Infer whether a drain, a clean or a remove deleted jobs without emitting an event."""
         is_bullmq = any(keys[2:3] == [keys[0] + b":dependencies"] for keys in self.deletes)
         if is_bullmq or self.schedulers or b"LTRIM" in self.removals:
             return "drain"
@@ -390,7 +393,7 @@ class _Group(Struct):
     is_open: bool = True
     hashes: int = 0
     listed: int = 0
-    """Jobs whose hashes were deleted, and jobs in deleted states. Mostly they are the same."""
+    """The number of jobs in deleted state keys. Most are also counted in `hashes`."""
     is_counted: bool = True
 
     def takes(self, deletion: Deletion) -> bool:

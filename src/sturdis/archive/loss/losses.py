@@ -2,6 +2,8 @@
 
 A job is known by its `timestamp`, the time at which it was added. A restore keeps that even under a
 new id, and a new job with a reused id has another: docs/decisions/archive.md#lost-jobs.
+
+A chain is a snapshot and the unbroken replication stream after it. A gap lies between two chains.
 """
 
 import hashlib
@@ -26,7 +28,7 @@ EventId = tuple[int, ...]
 Cause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
 
 OF_ONE_QUEUE: tuple[Cause, ...] = ("obliterate", "drain", "del")
-"""The causes that leave the rest of the server as it is."""
+"""The causes of loss that affect only one queue, unlike a flush or a restart."""
 
 Verdict = Literal["lost", "intact", "unknown"]
 
@@ -185,7 +187,10 @@ class Events(Struct, frozen=True):
 def events_since(
     since: EventId, entries: Iterable[tuple[EventId, Mapping[bytes, bytes]]], *, is_untrimmed: bool
 ) -> Events:
-    """Summarize the entries after `since`. They start at or before it, or at the first."""
+    """Summarize the stream entries after the id `since`.
+
+    `entries` must begin at or before `since`, or else with the stream's oldest entry.
+    """
     has_entry, is_complete, was_cleaned = False, is_untrimmed, False
     added: set[bytes] = set()
     ran: set[bytes] = set()
@@ -271,10 +276,10 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
 def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     """Return the lost queues that a user names; a name without a prefix means any prefix.
 
-    It is no error if nothing is lost at all: a script accepts after each drain, also an idle one.
+    If nothing is lost, any name is allowed: a script may run `archive accept` after every drain.
 
     Raises:
-        UsageError: `usage`: one is not among them.
+        UsageError: `usage`: a named queue has lost no jobs.
     """
     queues, selected = list(dict.fromkeys(lost)), set[Queue]()
     for name in names if queues else ():
@@ -294,7 +299,7 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
 
 
 def require_point(point: str | None, points: Sequence[str]) -> None:
-    """Refuse a point that names none of the losses; None names all.
+    """Refuse a `--to` value that is not among the losses' `points`. None selects every loss.
 
     Raises:
         UsageError: `usage`.
@@ -314,7 +319,7 @@ def target_for(target: str, lost: Iterable[Queue]) -> str:
 
 
 def digest(*words: object) -> str:
-    """Return a short name that is safe in the name of any object."""
+    """Return a hash of the arguments as 16 hex digits, for use in an object name."""
     return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
 
 

@@ -2,6 +2,9 @@
 
 The result follows from the snapshots and the stream alone, whichever release stored them. The
 object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
+
+A chain is a snapshot and the unbroken replication stream after it; a gap lies between two chains. A
+loss is open until its jobs are restored, or the user accepts it as intended.
 """
 
 import re
@@ -214,7 +217,7 @@ class _Reader:
         self._replay = None
 
     def _census(self, offset: int) -> Census:
-        """Return the census at an offset, which is not before that of the last call."""
+        """Return the server's queues and jobs at an offset. Offsets must not decrease."""
         try:
             with _reading():
                 if self._replay and self._replay.place != snapshot_before(self._chain, offset):
@@ -269,7 +272,10 @@ class _Reader:
         loss.most_keys = loss.keys_after
 
     def _compare(self, loss: Loss, before: Census, after: Census) -> bool:
-        """Add the losses of a gap; return whether most keys were jobs whose fate is known."""
+        """Record the jobs lost in a gap, and return whether jobs explain the key count.
+
+        They do if at least half of the keys belonged to queues, and no queue's verdict is unknown.
+        """
         time_ms = self._chain.snapshots[0].time_ms
         queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
         comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}

@@ -2,6 +2,9 @@
 
 The archive is still intact and current, so no other check shows that its latest point is the wrong
 one to restore: docs/decisions/archive.md#lost-jobs.
+
+Such a loss is called a shrinkage. A chain is a snapshot and the unbroken replication stream after
+it. The review is the cached result of the search for lost jobs; see review.py.
 """
 
 from collections import Counter
@@ -33,7 +36,7 @@ MOST_HABITS = 3
 """The most queues for which `status` notes that they are emptied repeatedly."""
 
 MADE_UP = b"the key count has recovered"
-"""Content of `layout.ACCEPTED` when the archiver wrote it. It does not accept lost jobs."""
+"""Content of `layout.ACCEPTED` once the key count has recovered. Lost jobs are still reported."""
 
 _EVENTS: Mapping[Cause, str] = {
     "restart": "the server came back",
@@ -134,7 +137,9 @@ def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
 
 
 def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
-    """Return the chains whose following restart lost most keys, or jobs that are still missing.
+    """Return each chain that is followed by a restart with data loss.
+
+    That means that most keys were gone, or that jobs were lost and are still missing.
 
     Raises:
         ArchiveError: `archive.store`.

@@ -99,7 +99,7 @@ class Key:
         return last, ever_added == [length]
 
     def entries(self, since: EventId) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
-        """Yield the entries of a stream, from the node on that has or would have `since`."""
+        """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
         data, strings = self._data, self._record.strings
         count, _end = records.length(data, self._record.value)
         names = [records.string(data, at)[0] for at in strings[: 2 * count : 2]]

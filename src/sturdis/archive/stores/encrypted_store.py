@@ -1,4 +1,8 @@
-"""A store whose objects are encrypted before they leave the machine: docs/archive-format.md."""
+"""A store whose objects are encrypted before they leave the machine: docs/archive-format.md.
+
+The marker is the unencrypted object that identifies the store. It lists the key periods: from which
+time on objects are encrypted for which recipients (age public keys).
+"""
 
 import itertools
 import re
@@ -135,7 +139,7 @@ class EncryptedStore:
             self._plain.remove(stored_name)
 
     def require_key(self, name: str, marker: bytes) -> None:
-        """Take the periods of a marker that was just read, and refuse keys that open none.
+        """Load the key periods from a marker, and raise unless our keys decrypt at least one.
 
         Raises:
             ArchiveError: `archive.key`, `archive.damaged`.
@@ -176,7 +180,7 @@ class EncryptedStore:
         return named - self.public_keys - self._keys.recipients
 
     def chosen_recipients(self) -> tuple[str, ...]:
-        """Choose the recipients for an archiver with our keys. Only a new key drops one.
+        """Return the recipients to encrypt for. Old ones are dropped only in a key rotation.
 
         Raises:
             ArchiveError: `archive.key`: it could not read what the last one wrote, or lacks one of
@@ -259,7 +263,7 @@ class EncryptedStore:
 
 
 def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
-    """Return the objects that belong to no chain or export, the acceptances and the last proof."""
+    """Name the store-wide objects, the records of accepted losses, and the last test restore."""
     names = [
         name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
     ]

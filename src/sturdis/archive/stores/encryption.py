@@ -1,4 +1,8 @@
-"""Encryption checks that work on any store, encrypted or plain. Cheap to import."""
+"""Encryption checks that work on any store, encrypted or plain. Cheap to import.
+
+A store's marker object lists its key periods: from which time on objects are encrypted for which
+recipients (age public keys). A chain is a snapshot and the replication stream after it.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -70,7 +74,7 @@ def refuse_encrypted(name: str, start: bytes) -> None:
 
 
 def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
-    """Return whether our recipients differ from the last chain's, which cannot change them.
+    """Return whether the recipients have changed, which requires a new chain.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.

@@ -88,7 +88,7 @@ def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
 
 
 def has_time(name: str) -> bool:
-    """Return whether an object belongs to a time, and so to a period."""
+    """Return whether an object's name contains a time, which assigns it to a key period."""
     return _TIME.search(name) is not None
 
 
@@ -145,7 +145,7 @@ def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
 
 
 def options(recipients: Collection[str]) -> str:
-    """Return the options that name these recipients; they replace the variable."""
+    """Return a `--recipient` option for each key. These override the environment variable."""
     return " ".join(f"--recipient {recipient}" for recipient in sorted(recipients))
 
 

@@ -1,4 +1,8 @@
-"""Follows a server as a replica, stores its stream, and acknowledges only what is restorable."""
+"""Follows a server as a replica, stores its stream, and acknowledges only what is restorable.
+
+The stream is stored in segments. A chain is a full resync with the segments after it, and its end
+marker is an empty segment that keeps other archivers from extending it.
+"""
 
 import math
 import time
@@ -251,7 +255,7 @@ class Archiver:
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
 
     def trouble(self, what: str, why: str) -> None:
-        """Count a failure, and report each series of them once."""
+        """Count a failure, and report it if it is number `TOLD_FAILURE` in a row."""
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
         if self._failures == TOLD_FAILURE:
@@ -271,7 +275,7 @@ class Archiver:
         self._failures, self._failing_since = 0, None
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
-        """Report each shrinkage once."""
+        """Report each loss of jobs or keys once."""
         if (
             found
             and (name := (found.held_chain, found.position, found.unknown)) not in self._reported

@@ -1,4 +1,8 @@
-"""Keeps the index of accidents of a running archiver up to date, in a thread of its own."""
+"""Keeps the index of accidents of a running archiver up to date, in a thread of its own.
+
+An accident is a bulk deletion of jobs. The index is stored in parts, and holds traces: summaries of
+the writes that delete, pause or resume. See archive/loss/accident_index.py.
+"""
 
 import time
 from collections import deque

@@ -1,4 +1,7 @@
-"""Checks that the chain being written is still in the store, and not known to be damaged."""
+"""Checks that the chain being written is still in the store, and not known to be damaged.
+
+A chain is a snapshot and the numbered segments of the replication stream after it.
+"""
 
 import time
 from collections.abc import Callable, Mapping

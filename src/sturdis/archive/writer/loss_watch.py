@@ -1,4 +1,8 @@
-"""Searches a running archiver's chain for lost jobs, in a background thread."""
+"""Searches a running archiver's chain for lost jobs, in a background thread.
+
+A chain is a snapshot and the replication stream after it. Each search is called a review, and
+continues where the last one ended; see archive/loss/review.py.
+"""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -39,7 +43,7 @@ class LossWatch:
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
         self._has_missed = False
-        """Whether the last listing came during a review or its pause, and was passed over."""
+        """Whether the last `look` was ignored, as a review or the pause after one was running."""
         self._stop = Event()
         self._saved: tuple[str, list[Shrinkage]] = ("", [])
         self._saved_offset, self._saved_at = 0, time.monotonic()
@@ -130,7 +134,7 @@ class LossWatch:
         self.found, self.has_failed = [*self._by_keys, *by_jobs], False
 
     def _compare_keys(self, current: Review, sizes: Mapping[str, int]) -> None:
-        """Compare the key counts once for each chain, and then for as long as they differ."""
+        """Check each new chain for a drop in key count, and recheck while any drop persists."""
         if self._by_keys or self._compared_chain != current.chain:
             chains = layout.chains(sizes.items())
             by_keys = list(shrinkage.of_keys(self._store, chains, current.explained))

@@ -1,4 +1,4 @@
-"""Schedules the proofs, snapshots and pruning of a running archiver.
+"""Schedules the test restores (proofs), snapshots and pruning of a running archiver.
 
 Each round is a child process (restore/maintenance.py): it loads the archive into a scratch server,
 and neither its memory nor its failure may touch the archiver.

@@ -28,7 +28,7 @@ class Schedule(Struct, frozen=True):
     """How long the last round took, rounded down to whole minutes."""
     failure: str = ""
     failed_after_ms: int = 0
-    """The time of the last proof before that failure: a later proof ends it, on any clock."""
+    """The time of the last proof before `failure`. Any later proof makes `failure` obsolete."""
     keep_ms: int = 0
     """The retention that is applied after each proof; 0 disables pruning."""
 

@@ -1,4 +1,8 @@
-"""One replication link of an archiver: its snapshot, and the segments that are cut from it."""
+"""One replication link of an archiver: its snapshot, and the segments that are cut from it.
+
+A segment is a piece of the replication stream that ends after a complete unit: a command, or a
+transaction. A chain is a full resync with the segments after it.
+"""
 
 import math
 import time
@@ -104,7 +108,7 @@ class Session:
         """Whether server and store were both reached."""
         self.went_silent = False
         self.is_overtaken = False
-        """Whether another archiver has stored the segment that this one was about to."""
+        """Whether another archiver has already stored a segment under our next segment's name."""
         self._uploads = uploads
         self._background = background
         """The executor for merges and listings, which no client waits for."""

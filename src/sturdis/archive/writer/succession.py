@@ -1,4 +1,8 @@
-"""Decides which server may start the next chain: docs/decisions/archive.md#one-server."""
+"""Decides which server may start the next chain: docs/decisions/archive.md#one-server.
+
+A chain is a full resync with the segments of the replication stream after it. Its end marker is an
+empty segment that takes the next segment's name, so that nobody can extend the chain.
+"""
 
 from collections.abc import Callable
 from threading import Event

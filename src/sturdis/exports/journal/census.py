@@ -62,7 +62,10 @@ class Tally:
         self.at_least += (added if self.counted is None else 0) - ended
 
     def settle(self) -> bool:
-        """Return whether the last count was below the bound. Call after noting all events."""
+        """Reset the lower bound to the latest count, and return whether jobs were missing.
+
+        Call this only after all events up to that count were passed to `note`.
+        """
         if self.counted is None:
             return False
         is_short = self.counted < self.at_least
@@ -112,7 +115,7 @@ class Census:
         return keys != before
 
     def _fewest_keys(self, before: Mapping[tuple[str, int], int]) -> int:
-        """Estimate the minimum key count that the events since the last poll explain."""
+        """Estimate the lowest key count to expect, from the last poll and the events since."""
         total = sum(before.values())
         for tally in self.tallies.values():
             if tally.growth is not None:

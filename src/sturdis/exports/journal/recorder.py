@@ -1,4 +1,8 @@
-"""Follows the events of all queues into the journal, and asks for an export after a gap."""
+"""Follows the events of all queues into the journal, and asks for an export after a gap.
+
+The journal is the log of job changes between two exports, stored in segments. A gap is a stretch of
+events that were missed. An accident is a bulk deletion of jobs, such as a flush.
+"""
 
 import math
 import time
@@ -83,7 +87,7 @@ class Recorder:
         self._server, self._store, self._notify, self.pace = server, store, notify, pace
         self.export_wanted = Event()
         self.restore_seen = Event()
-        """Asks for an export after a restore, before another accident can erase its marks."""
+        """Triggers an export after a restore, before another accident erases the evidence."""
         self.uploader: Uploader | None = None
         self.refusal = ""
         """Why the server refuses to show some or all queues' events; empty if it does not."""

@@ -1,4 +1,6 @@
-"""The objects of the journal: docs/archive-format.md#the-journal.
+"""The stored format of the journal, the log of job changes between two exports.
+
+Each object is a segment: a header line, then blocks. See docs/archive-format.md#the-journal.
 
 Every function raises `ArchiveError` with the code `archive.store` if the store fails.
 """

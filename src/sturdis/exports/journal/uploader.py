@@ -1,4 +1,8 @@
-"""Stores the blocks of the journal as segments, from a thread of its own."""
+"""Stores the blocks of the journal as segments, from a thread of its own.
+
+The journal logs job changes between two exports. A block has some changes of one queue, and a
+segment is one object in the store.
+"""
 
 import secrets
 import time

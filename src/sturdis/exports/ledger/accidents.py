@@ -2,6 +2,9 @@
 
 Every function raises `ArchiveError` if the store fails or the export is damaged, and
 `RefusedError` if the server refuses a read.
+
+An accident is a deletion of jobs, such as a flush or a drain. The journal logs job changes since an
+export, and the book is the table of jobs that results from replaying it; see book.py.
 """
 
 import time

@@ -1,6 +1,9 @@
 """An SQLite table of the jobs in an export and those added since, with their latest states.
 
 It is on disk, so that memory does not grow with the queues.
+
+The table is called the book. It is updated from the journal, the log of job changes since the
+export. A gap is a stretch of missed events. Marks are a restore's notes of the jobs it put back.
 """
 
 import sqlite3
@@ -401,7 +404,7 @@ class Book:
     def other_lines(self, account: Account, *, is_removal: bool) -> Iterator[QueuePart]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
-        A scheduler whose next job was removed has been removed itself, and belongs to that removal.
+        A scheduler whose next job was removed counts as removed too, and needs `is_removal`.
         """
         query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
         for (content,) in self._run(query, (account.number,)).fetchall():
@@ -480,7 +483,7 @@ def _is_new_job(account: Account, change: Change, owner: _IdOwner) -> bool:
 
 
 def moved(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> JobLine:
-    """Return a job in the state that an event has put it into; `counter` breaks ties."""
+    """Return a copy of a job in a new state. `counter` orders jobs of equal priority."""
     fields = dict(job.fields)
     fields.pop("finishedOn", None)
     job, priority = replace(job, fields=fields), priority_of(job)

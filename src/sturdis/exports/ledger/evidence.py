@@ -1,6 +1,9 @@
 """Updates a book from the server: the events after the journal, and the jobs that exist.
 
 Only plain read commands are used. Every function raises `RefusedError` if one is refused.
+
+The book is the table of jobs that the backup knows, and an account is one queue's part of it; see
+book.py. The journal logs job changes since an export. A gap is a stretch of missed events.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,6 +1,9 @@
 """Stores each accident like an export, as a file of its jobs and a record.
 
 So a restore needs neither the journal nor a search, however long ago the accident was.
+
+An accident is a deletion of jobs, such as a flush. The book is the table of jobs that the backup
+knows (book.py), and a share is the jobs that one accident took from one queue (sorting.py).
 """
 
 from collections import Counter, defaultdict
@@ -75,7 +78,11 @@ class Later(Struct, frozen=True):
 def conclude(
     book: Book, later: Later, masters: Masters, into: Store, followed: Collection[Queue]
 ) -> Findings:
-    """Store the accidents of a book whose present jobs are marked. See `until_export`."""
+    """Group a book's missing jobs into accidents, and store each in `into`.
+
+    The jobs that the server still has must be marked in the book first. `accidents.until_export`
+    describes the arguments.
+    """
     for name, account in book.changed.items():
         with live.on_server(masters, name) as (link, queue):
             evidence.see_marks(book, account, link, queue)

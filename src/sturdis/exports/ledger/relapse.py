@@ -2,6 +2,8 @@
 
 A restore emits no event, and the second accident erases the restore's marks. Without this, the
 first loss would seem open, and restoring it again would repeat the jobs that have run since.
+
+An accident is a deletion of jobs. The book is the table of jobs that the backup knows; see book.py.
 """
 
 from collections.abc import Iterator, Mapping
@@ -62,7 +64,7 @@ def _lines(store: Store, loss: Loss, name: Queue) -> Iterator[QueuePart]:
 
 
 def _row_of(book: Book, account: Account, job: JobLine) -> tuple[int, bytes | None] | None:
-    """Return serial number and timestamp of the row that a restored job has."""
+    """Find a restored job in the book by its old or new id. Return its serial and timestamp."""
     ids = (to_bytes(job.id), to_bytes(Conflict.of(job).new_id))
     condition = "id IN (?, ?) AND (timestamp = ? OR (is_stray AND timestamp IS NULL))"
     timestamp = to_bytes(job.fields["timestamp"])

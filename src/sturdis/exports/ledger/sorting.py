@@ -1,4 +1,8 @@
-"""Groups the jobs that are missing from the server by the accident that took them."""
+"""Groups the jobs that are missing from the server by the accident that took them.
+
+An accident is a deletion such as a flush or a drain. The book is the table of jobs that the backup
+knows, and an account is one queue's part of it; see book.py. A gap is a stretch of missed events.
+"""
 
 import json
 from collections import Counter, defaultdict
@@ -97,7 +101,7 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
 
 
 def _absent(book: Book, account: Account) -> Iterator[_Row]:
-    """Yield the jobs that are in no state on the server, or only because of a restore."""
+    """Yield the jobs that are in no state on the server, and the unfinished restored ones."""
     is_restored = f"mark != '' AND state NOT IN {FINISHED}"
     is_job = f"is_early AND state NOT IN {(ORPHANED, SUPERSEDED)}"
     condition = f"{is_job} AND (presence != 'present' OR {is_restored})"

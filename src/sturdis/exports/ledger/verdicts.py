@@ -53,7 +53,7 @@ class Absence(NamedTuple):
     """An unfinished job that is not in any state of its queue."""
 
     step: int
-    """The book's step at the job's last change."""
+    """When the job last changed, by the counter that orders all changes and gaps."""
     is_due: bool
     """Whether a worker could have taken it by now."""
     has_hash: bool = False
@@ -86,7 +86,7 @@ class Silence(Struct, frozen=True, kw_only=True):
 
     jobs: int
     has_older_survivor: bool
-    """Whether a job is still there that a drain would have taken with them."""
+    """Whether the queue still has an older job, which a drain would have deleted too."""
     hides_removals: bool
     """Whether `job.remove()` would not have shown: in Bull, or in a gap."""
     cleaned: int = 0

@@ -12,7 +12,7 @@ from sturdis.jobs.export_format import LISTED, JobLine, KeyLine
 from sturdis.jobs.restore_file import queue_of
 
 JobKey = tuple[int | None, str]
-"""The database of a job, as `Saved` names it, and its key."""
+"""A job's database (None for 0 or unknown), and the key of its hash."""
 
 
 class Conflict(Struct, frozen=True):
@@ -52,9 +52,9 @@ def has_generated_id(job: JobLine) -> bool:
 
 
 def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[JobKey]:
-    """Return the jobs in the flows that cannot be restored without the conflicting ones.
+    """Return all jobs of each flow that has a conflicting job which is not completed.
 
-    A parent would take the result of the job that has its child's id now.
+    If they were restored, a parent could get the result of the unrelated job with its child's id.
     """
     needed = {conflict.key for conflict in conflicts if conflict.state != "completed"}
     if not needed:
@@ -82,7 +82,11 @@ class Renames(Struct, frozen=True):
     conflicts: Mapping[JobKey, Conflict] = field(default_factory=dict)
 
     def apply(self, job: JobLine) -> JobLine:
-        """Return a job with the new ids of itself, its parent, its children and the job ahead."""
+        """Return a job with each conflicting id replaced by its new id.
+
+        That covers the job's own id, and its references to its parent, its children and the job
+        ahead of it in a list.
+        """
         if not self.conflicts:
             return job
         queue, fields = queue_of(job), dict(job.fields)
@@ -103,7 +107,7 @@ class Renames(Struct, frozen=True):
         )
 
     def apply_to_key(self, line: KeyLine) -> KeyLine:
-        """Return a deduplication key with the new id of its job."""
+        """Point a deduplication key at its job's new id. Other keys are returned unchanged."""
         if not line.key.startswith("de:"):
             return line
         return replace(line, values=[self._id(queue_of(line), line.values[0])])

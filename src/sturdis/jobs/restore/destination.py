@@ -35,7 +35,11 @@ REPLY_SECONDS = 120.0
 """Longest wait for a script: a single job may have 1 GiB."""
 
 Action = Literal["head", "tail", "search", "stage", "note"]
-"""How jobs enter the wait list: jobs.lua. `tail` is the same as `search`."""
+"""How jobs.lua puts jobs into the wait list.
+
+`head` pushes them to the head. `search` and `tail` insert each behind the job that was ahead of it.
+`stage` writes their keys but does not list them yet. `note` only records jobs that need no restore.
+"""
 
 _NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
 
@@ -81,7 +85,7 @@ class SavedJob(Struct, frozen=True):
 
     @property
     def mark(self) -> bytes:
-        """`ID@TIMESTAMP`, by which the server remembers its restore; empty for a finished job."""
+        """`ID@TIMESTAMP`, the field that records this job as restored; empty if it is finished."""
         return b"" if self.state in FINISHED else self.id + b"@" + self.fields[b"timestamp"]
 
 
@@ -112,7 +116,7 @@ class Entry(Struct, frozen=True):
         return [*map(to_bytes, names), self.mark, b"" if self.has_not_run else to_bytes(line.file)]
 
     def content(self) -> list[bytes | int | str]:
-        """Return the arguments that jobs.lua writes."""
+        """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
         job = SavedJob.of(self.line)
         part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
         arguments: list[bytes | int | str] = [
@@ -158,7 +162,7 @@ class Destination(Struct, frozen=True):
     new_ids: bool = False
     """Whether to restore also jobs whose deduplication ids other jobs have."""
     is_plan: bool = False
-    """Whether schedulers, keys and remnants are only counted, and not written."""
+    """Whether the methods for schedulers and keys, and `mend`, make a dry run."""
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Return the reply to a script."""
@@ -207,7 +211,10 @@ class Destination(Struct, frozen=True):
         return texts(self.run("restore", action, _now_ms(), int(self.again), *arguments))
 
     def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
-        """Raise the counters and add missing settings; return whether a pause was left out."""
+        """Raise the queue's counters, and add its missing settings.
+
+        Return True if the queue was saved as paused but was resumed later, and so is not paused.
+        """
         return self._settings("settings", last_id, last_priority, line) == 1
 
     def lacks(self, last_id: int, last_priority: int, line: QueueLine | None) -> str:
@@ -250,7 +257,11 @@ class Destination(Struct, frozen=True):
         return count(self.run("restore_queue", self._action("keys"), *arguments))
 
     def mend(self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]) -> list[str]:
-        """Run remnants.lua with the values of each job, and return the verdicts."""
+        """Repair references to jobs that are about to be restored; return a verdict for each.
+
+        `unlist` removes a deleted job's id from a list, and `link` makes a parent wait for its
+        child again. `jobs` has each job's arguments for remnants.lua.
+        """
         verdicts: list[str] = []
         while remaining := jobs[len(verdicts) :]:
             verdicts += texts(

@@ -1,4 +1,8 @@
-"""Decides what restoring a file changes on the server; docs/export.md#restoring."""
+"""Decides what restoring a file changes on the server; docs/export.md#restoring.
+
+The survey has a verdict on each saved job (survey.py). A conflict is a saved job whose id now
+belongs to another job on the server.
+"""
 
 import json
 from collections import Counter
@@ -75,7 +79,7 @@ class Plan(Struct):
     in_flows: int = 0
     """Jobs that are left out only because another job of their flow is."""
     uncertain: list[Conflict] = field(default_factory=list)
-    """Jobs that the file calls unchanged, but that are gone for an unknown reason."""
+    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
     """The keys of parents that have run or are gone, and will not wait for restored children."""
     schedulers: int = 0

@@ -46,7 +46,7 @@ class Restored(Struct):
     duplicates: list[Conflict] = field(default_factory=list)
     """The jobs of `in_use` whose deduplication ids other jobs have taken."""
     uncertain: list[Conflict] = field(default_factory=list)
-    """Jobs that the file calls unchanged, but that are gone for an unknown reason."""
+    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
     """The keys of parents that have run or are gone, and do not wait for restored children."""
     not_undone: list[str] = field(default_factory=list)
@@ -55,7 +55,7 @@ class Restored(Struct):
 
     @classmethod
     def of(cls, planned: plan.Plan) -> "Restored":
-        """Return the result before the first job is written: what the plan leaves out."""
+        """Return the initial result, which counts only the jobs that the plan leaves out."""
         refused = planned.refused
         return cls(
             in_use=planned.present + len(refused) + len(planned.duplicates) + planned.in_flows,
@@ -106,7 +106,7 @@ def restore(
 
 
 class _Run:
-    """One restore. Its order lets workers run throughout: nothing arrives before what it needs."""
+    """One restore. It writes dependencies first, so that workers can keep running throughout."""
 
     def __init__(
         self, survey: Survey, planned: plan.Plan, done: Callable[[int], None], batch: int

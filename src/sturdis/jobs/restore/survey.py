@@ -65,8 +65,11 @@ CREATE INDEX ids ON jobs (queue, id);
 """
 
 _LISTS = ("active", "wait", "paused", "active")
-"""A stalled job goes from `active` to `wait`, and Bull moves a job to `active` before it changes
-its hash. With `active` first and last, a job that is in any list is seen."""
+"""The lists to search for job ids, in order.
+
+A stalled job goes from `active` to `wait`, and Bull moves a job to `active` before it changes its
+hash. With `active` first and last, a job that is in any list is seen.
+"""
 
 
 @contextmanager
@@ -86,9 +89,9 @@ def surveyed(
 
 
 def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple[int, Verdict]]:
-    """Yield the offset and verdict of each job of some queues in a whole export, in its order.
+    """Yield the file offset and verdict of each exported job of the queues in `targets`.
 
-    The server is asked about all of them before the first is yielded. Errors as for `surveyed`.
+    They come in file order, after all were checked on the server. Errors as for `surveyed`.
     """
     with surveyed(path, Saved(), targets) as survey:
         yield from survey.rows("offset, verdict", "1 ORDER BY offset")
@@ -151,7 +154,10 @@ class Survey:
         return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
 
     def take(self) -> None:
-        """Fill the table. Lists are read last, so a listed job is either seen or has run."""
+        """Compare all jobs with the server, and fill the table with their verdicts.
+
+        Lists are read last, so a job that was in a list is either found there or has run by then.
+        """
         numbers = {queue: number for number, queue in enumerate(self.queues)}
         for queue, group in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
             self._inspect(numbers[queue], group)
@@ -216,7 +222,7 @@ class Survey:
         )  # fmt: skip
 
     def _walk_lists(self, number: int, destination: Destination) -> bool:
-        """Note which list has each id; return whether none can have been missed."""
+        """Record which list holds each id, and return whether all lists were read completely."""
         paused = [
             ("EXISTS", destination.queue.key("paused"))
         ]  # pausing renames `wait`, until BullMQ 6

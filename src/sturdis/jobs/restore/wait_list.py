@@ -2,6 +2,9 @@
 
 Each job names the job that was ahead of it. Consecutive saved jobs form a run, and the id ahead of
 its first job is the run's anchor. If the anchor has left the list, the run goes to the front.
+
+Many jobs are merged instead of inserted one by one: their keys are written first ("staged"), and
+then the list is replaced by a copy that includes their ids.
 """
 
 import secrets
@@ -139,7 +142,7 @@ class WaitList:
             self._tell(batch, self._to.write(action, batch))
 
     def _stage_and_merge(self) -> bool:
-        """Return whether the merge succeeded."""
+        """Stage the jobs, merge them into the list, and return whether that succeeded."""
         refused = []
         for batch in self._batches("1", self._batch):
             for entry, verdict in zip(batch, self._to.write("stage", batch), strict=True):
@@ -164,7 +167,7 @@ class _Merge:
         self._head = self._end = 0
         """The indexes of the copy's ends. The head goes negative as entries are prepended."""
         self._live = self._tombstones = 0
-        """How many of its entries are in the list, and how many are to be deleted."""
+        """How many entries of the copy come from the live list, and how many are tombstones."""
 
     def run(self) -> bool:
         """Return whether the list was replaced."""
@@ -188,7 +191,7 @@ class _Merge:
         return self._append(staged, entries, live)
 
     def _entries(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the copy from its head to its tail, with the marks of the staged jobs."""
+        """Yield the new list's ids from head to tail, each with `Entry.mark` if it is staged."""
         execute, token = self._database.execute, self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
         key = self._to.wait_list()

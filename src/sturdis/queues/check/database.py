@@ -1,4 +1,8 @@
-"""The check of one database on one master."""
+"""The check of one database on one master.
+
+A suspect is a job id or key that looked wrong in the first pass, perhaps only because its job was
+moving. It is reported only if two later inspections find the same problem.
+"""
 
 import math
 import time

@@ -50,8 +50,8 @@ def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
 def _read_events(checked: CheckedQueue) -> int:
     """Index the ids in the events stream, once; return the id counter before its oldest event.
 
-    Every add raises the counter, also one with a custom id. So a later number was an id only if
-    an event names it.
+    Adding a job with a custom id also raises the counter. So a number above the returned one was a
+    job's id only if an event names it.
     """
     if checked.counter_before_events is None:
         adds = 0

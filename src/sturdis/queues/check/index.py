@@ -1,4 +1,8 @@
-"""The working data of a check, in a temporary database so that memory stays flat."""
+"""The working data of a check, in a temporary database so that memory stays flat.
+
+A suspect is a job id or key that looked wrong in the first pass. Suspects are inspected in rounds,
+numbered from 0, and each round records its findings.
+"""
 
 import sqlite3
 from collections import defaultdict
@@ -127,7 +131,10 @@ class Index:
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
     def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
-        """Record suspects, each with the bytes not attributed to a state; return their number."""
+        """Record suspects, each with the memory of its keys that no state accounts for, in bytes.
+
+        Return how many were given.
+        """
         rows = [(self._number(queue), topic, name, size) for name, size in sizes]
         self._database.executemany(
             "INSERT INTO suspects VALUES (?, ?, ?, ?)"
@@ -180,7 +187,7 @@ class Index:
         return len(rows)
 
     def totals(self, round_: int, queue: Queue) -> Iterator[tuple[Kind, int, int, int]]:
-        """Yield each kind with its count, its bytes, and the sum of their squares."""
+        """Yield per kind of finding: the count, the total bytes, and the sum of squared sizes."""
         rows = self._database.execute(
             "SELECT kind, SUM(count), TOTAL(size), TOTAL(1.0 * size * size) FROM findings AS f"
             " LEFT JOIN suspects AS s ON (s.queue, s.topic, s.name) = (f.queue, f.topic, f.subject)"

@@ -170,7 +170,7 @@ def _read_schedulers(
 
 
 def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
-    """Yield the scheduled jobs of this time that the walk has seen in an unfinished state."""
+    """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
     return checked.index.scheduled(checked.queue, due_ms, due_ms)
 
 
@@ -181,7 +181,7 @@ def _active(checked: CheckedQueue) -> Sequence[bytes]:
 def _job_by_time(
     checked: CheckedQueue, scheduler: Scheduler, taken: set[bytes]
 ) -> ScheduledJob | None:
-    """Return the next job of a repeatable whose job ids have a custom key or digest."""
+    """Find a legacy repeatable's next job by its due time, where its id cannot be derived."""
     if scheduler.has_template:
         return None
     same_time = _pending_at(checked, scheduler.due_ms)

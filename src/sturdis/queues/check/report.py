@@ -90,7 +90,10 @@ def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
 
 
 def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
-    """Return leftover keys, unless their queue is new, was not found, or has a `keyPrefix`."""
+    """Return the tallies of keys that deleted queues have left behind.
+
+    A name is skipped if a queue exists under it after all, or if ioredis's `keyPrefix` explains it.
+    """
     if not check.census.remains:
         return []
     hosted = {other for queue in check.queues for other in invariants.unprefixed(queue)}

@@ -201,7 +201,7 @@ def checking(
 
 
 _Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]
-"""The queues of each database, and the other names that have a counter or settings."""
+"""Per database: its queues, and the other names that have an `id` or `meta` key."""
 
 
 def _known(result: QueueSearch) -> tuple[_Databases, Coverage]:

@@ -1,4 +1,7 @@
-"""Walks the states of a queue, and says which states hold given ids."""
+"""Walks the states of a queue, and says which states hold given ids.
+
+A suspect is a job id or key that looked wrong during the walk, and is inspected again later.
+"""
 
 import time
 from collections import Counter, defaultdict

@@ -72,7 +72,10 @@ def _deletable_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterator
 
 
 def _of_jobs(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the hashes of jobs, and the keys that these refer to. A name alone proves nothing."""
+    """Yield the suffixes of job hashes, and of their logs, flow keys and deduplication keys.
+
+    A hash counts as a job only if it has `timestamp` and `opts`, whatever its name.
+    """
     batches = ([("HMGET", queue.key(suffix), "timestamp", "opts", "deid")] for suffix in suffixes)
     referred: dict[bytes, KeyKind] = {}
     for job, (fields,) in zip(suffixes, ask_each(link, batches), strict=True):

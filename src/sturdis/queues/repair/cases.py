@@ -1,4 +1,7 @@
-"""Reads what each fix is about to change, which the export needs to undo it."""
+"""Reads what each fix is about to change, which the export needs to undo it.
+
+A case is the input of one fix, built from one finding of `queues check`.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -165,7 +168,7 @@ def _deduplication_key(name: bytes, job: bytes) -> SavedKey:
 
 
 def deduplication_keys(found: Sequence[Finding]) -> list[Case]:
-    """Return stale deduplication keys; the stamp of each is its value."""
+    """Return a case for each stale deduplication key. A finding's `stamp` is the key's value."""
     return [
         Case(finding.name, finding.stamp, (), [_deduplication_key(finding.name, finding.stamp)])
         for finding in found

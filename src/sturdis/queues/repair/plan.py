@@ -67,7 +67,7 @@ _DESCRIPTIONS: Mapping[Action, str] = {
 }
 
 _OPAQUE = (Kind.JOB_GROUPED, Kind.JOB_DISPLACED, Kind.JOB_CONFLICT, Kind.JOB_SHARED)
-"""A queue with one of these cannot be exported whole."""
+"""Kinds of problem that keep a queue from being exported completely."""
 
 
 def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue] = ()) -> Plan:

@@ -1,4 +1,7 @@
-"""`queues repair`: applies a plan in small steps, each saved in the export before it is made."""
+"""`queues repair`: applies a plan in small steps, each saved in the export before it is made.
+
+A step fixes one problem of one queue. A case is one instance of that problem, such as one job.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -211,7 +214,7 @@ class _Fixer(Struct, frozen=True):
         return isinstance(job, bytes) and bool(self.checked.finding(self.step.problem, job))
 
     def _unlist_from(self, part: str) -> Iterator[int]:
-        """Walk a list once from its tail, so that no fix has to search it."""
+        """Remove dangling ids from a list in one pass from its tail; yield each batch's count."""
         cursor = ListCursor(self.link, self.queue.key(part))
         while not cursor.is_at_end:
             offsets = cursor.read(self, AT_ONCE)
