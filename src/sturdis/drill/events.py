@@ -4,6 +4,8 @@ A job is known by the UUID in its data, never by BullMQ's job id: after a rollba
 ids again, and a lost job would look like the new one with its id.
 
 All times are whole milliseconds since 1970, by the clock of the machine that wrote them.
+
+A drill injects its fault once in each round. An increment is an incremental AOF file.
 """
 
 from enum import Enum

@@ -1,4 +1,7 @@
-"""The faults that a drill's file may name, with their options; `drill/faults` injects them."""
+"""The faults that a drill's file may name, with their options; `drill/faults` injects them.
+
+A drill injects its fault once in each round. An increment is an incremental AOF file.
+"""
 
 from enum import Enum
 from typing import Annotated, Literal
@@ -42,7 +45,7 @@ class PodDelete(Options, frozen=True, tag="pod-delete"):
 
 
 class NodeCrash(Options, frozen=True, tag="node-crash"):
-    """The node of the server's pod loses power, is declared off, and returns."""
+    """The server's node loses power, is marked as out of service, and is powered on again."""
 
     silent_within: Seconds = 120.0
     """Longest wait until the API server notices, which takes about 50 s."""
@@ -127,7 +130,7 @@ class BitFlip(Options, frozen=True, tag="bit-flip"):
     """
 
     among: Bytes = 20_000
-    """How many of the last bytes may be hit."""
+    """The flipped bit is within this many bytes of the end of the file."""
 
 
 class BitFlips(Options, frozen=True, tag="bit-flips"):
@@ -242,7 +245,7 @@ class OperatorBug(Options, frozen=True, tag="operator-bug"):
     """Replays an operator's data-loss bug on plain servers, then the same failure on `up`."""
 
     issue: Issue
-    """The operator, and the number of the issue."""
+    """The bug to replay: the Kubernetes operator's name, and the number of its bug report."""
 
 
 Fault = (

@@ -2,6 +2,8 @@
 
 Each acknowledged job has exactly one `Fate`, so losses can be counted and named. Events are treated
 as a set: reading a log twice, or in another order, changes nothing.
+
+The survey is a read of all the drill's jobs from Redis, after the load has stopped.
 """
 
 import math

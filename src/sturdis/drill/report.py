@@ -1,4 +1,8 @@
-"""The report of a run: its stored result, its timeline, and every lost or duplicated job."""
+"""The report of a run: its stored result, its timeline, and every lost or duplicated job.
+
+A run is one execution of a drill. Its survey is the final read of all its jobs from Redis, and its
+account gives the fate of each job, such as processed or lost.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -44,7 +48,7 @@ class Choices(msgspec.Struct, frozen=True):
     """Whether `target` is a context."""
 
     def without_password(self) -> "Choices":
-        """Return the choices as they may be stored and shown.
+        """Return these options with any password removed from the target's address.
 
         Raises:
             UsageError: `usage.address`.
@@ -94,7 +98,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
     @property
     def command(self) -> str:
-        """The command that runs it again."""
+        """The command line that repeats this run."""
         chosen = self.choices
         target = None if chosen.target == LOCAL else chosen.target
         options = {

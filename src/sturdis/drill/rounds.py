@@ -1,4 +1,8 @@
-"""How a drill runs: steady state; fault, observation and undo in each round; then the survey."""
+"""How a drill runs: steady state; fault, observation and undo in each round; then the survey.
+
+The survey is the final read of all the drill's jobs from Redis. The stage holds what a run works
+with: its server, fault, load and event log.
+"""
 
 import random
 import sys

@@ -196,7 +196,7 @@ def _all_for(target: "Target") -> list[str]:
 
 
 def _modules(choices: Choices) -> Path | None:
-    """Return the folder with the Node BullMQ: the named one, or one of the usual."""
+    """Return the folder with Node's BullMQ: the user's choice, else one of `USUAL_MODULES`."""
     if choices.modules is not None:
         return Path(choices.modules)
     usual = map(Path, USUAL_MODULES if shutil.which("node") else ())

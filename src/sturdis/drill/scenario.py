@@ -187,7 +187,7 @@ class SteadyState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     acknowledged: Least = 10
     processed: Least = 5
     within: Seconds = 30.0
-    """Seconds allowed for reaching them."""
+    """Seconds allowed for reaching these job counts."""
     again: Some = 1
     """Adds that must be acknowledged after each fault is undone."""
 
@@ -222,7 +222,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What is expected, in a sentence that the drill tries to prove wrong."""
     fault: Fault
     undo: str
-    """How the fault is undone, in a sentence; the fault does it."""
+    """A sentence that describes how the fault is undone. It is documentation only."""
     needs: tuple[Ability, ...]
     expect: Expected = Expected()
     load: LoadSpec | None = LoadSpec()

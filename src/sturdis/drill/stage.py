@@ -43,7 +43,7 @@ class DrillRun:
 
     @property
     def prefix(self) -> str:
-        """BullMQ's prefix of its keys."""
+        """The BullMQ key prefix of this run's queues."""
         return f"{PREFIX}:{self.name}"
 
     def load_plans(
@@ -127,7 +127,7 @@ class Stage:
     start_loads: Callable[[], Sequence[Load]]
     """Starts the load, once the fault is prepared; none if the drill has none."""
     clock: SystemClock = CLOCK
-    """Stamps the drill's events."""
+    """The clock that gives the drill's events their timestamps."""
     rest: float = 0.0
     """Minimum pause before a fault, as a multiple of the last undo's duration."""
     still_allowed: Callable[[], None] = lambda: None

@@ -84,7 +84,7 @@ class DeleteObject(_Step, frozen=True, tag="delete object"):
 
 
 class TakeOffTaint(_Step, frozen=True, tag="take off taint"):
-    """Remove the taint of a node that the drill declared off, once it is back."""
+    """Remove the out-of-service taint that the drill put on a node, once the node is back."""
 
     context: str
     node: str

@@ -141,7 +141,7 @@ def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
 def _unexpected(
     account: Account, expected: Expected, findings: Findings
 ) -> Iterator[tuple[Verdict, str]]:
-    """Find losses that evidence excuses, and that the drill does not allow."""
+    """Yield a failure for lost jobs that the fault explains but the drill's file does not allow."""
     if any(verdict is Verdict.FAIL for verdict, _reason in findings):
         return  # they are reported already
     count = sum(not (loss.mistaken or may_be_lost(loss, expected.lost)) for loss in losses(account))

@@ -172,7 +172,7 @@ def decide_cut(path: Path, found: Scan, *, last: bool) -> CutTail | None:
 
 
 def scan_base(path: Path) -> Scan:
-    """Scan the commands in a base: all of it, or what Redis 6 wrote behind an RDB.
+    """Scan the commands in an AOF base file, including those after a Redis 6 RDB preamble.
 
     An RDB without commands is taken for whole: the server verifies its checksum while it loads it.
     """

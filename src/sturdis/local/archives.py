@@ -23,7 +23,10 @@ class KnownArchive(Struct, frozen=True):
     store: str
     """The store's address."""
     chain: str
-    """The chain that the folder's last server wrote. A later chain belongs to another server."""
+    """The chain (a snapshot and the writes after it) that the folder's last server archived.
+
+    A later chain belongs to another server.
+    """
     is_source: bool = False
     """Whether the folder was restored from the archive, and has not written to it yet."""
     format: int = formats.FIRST

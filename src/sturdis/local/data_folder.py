@@ -164,7 +164,7 @@ class DataFolder:
 
     @property
     def is_open(self) -> bool:
-        """Whether other users of this machine may list it, or open files in it."""
+        """Whether other users of this machine may list the folder, or open files in it."""
         return bool(self.path.stat().st_mode & 0o077)
 
     def record(self) -> ServerRecord | None:

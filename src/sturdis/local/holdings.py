@@ -1,4 +1,8 @@
-"""Reads the replication position of a Sentinel member from its data files, read-only."""
+"""Reads the replication position of a Sentinel member from its data files, read-only.
+
+The position comes from the stamp: a counter that Sturdis writes to the master, and that is
+replicated into each AOF (see `aof/stamp.py`). An increment is an incremental AOF file.
+"""
 
 import contextlib
 import mmap

@@ -19,7 +19,7 @@ SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(COUNT))
 
 
 def copies(group: Path) -> list[str]:
-    """Return the kept copies of all servers."""
+    """Return the backups that were made of any server's data before a resync."""
     return [str(path) for name in SERVERS for path in kept.copies(group / name)]
 
 
@@ -37,7 +37,7 @@ def port_of(server: Path) -> str:
 
 
 def describe(holdings: Sequence[Holding]) -> str:
-    """Return a line for each server."""
+    """Return a line for each server that describes the data in its folder."""
     lines = zip(SERVERS, election.describe(holdings), strict=True)
     return "\n".join(f"{name}: {line}" for name, line in lines)
 

@@ -36,13 +36,13 @@ class ServerProcess(Protocol):
         """Its process id."""
 
     def terminate(self) -> None:
-        """Ask it to save its data and exit (SIGTERM)."""
+        """Ask the server to save its data and exit (SIGTERM)."""
 
     def kill(self) -> None:
-        """Kill it (SIGKILL)."""
+        """Kill the server with SIGKILL."""
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until it ends, and return its status; negative for a signal.
+        """Wait until the server exits, and return its status; negative for a signal.
 
         Raises:
             subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
@@ -113,15 +113,15 @@ class Adopted:
         return self._pid
 
     def terminate(self) -> None:
-        """Ask it to save its data and exit."""
+        """Ask the server to save its data and exit."""
         self._send(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Kill it."""
+        """Kill the server with SIGKILL."""
         self._send(signal.SIGKILL)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until it ends, and return 0.
+        """Wait until the server exits, and return 0.
 
         Raises:
             subprocess.TimeoutExpired: It has not ended after `timeout` seconds.

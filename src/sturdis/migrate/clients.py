@@ -42,7 +42,7 @@ class LeavingClients:
         """Do nothing: all clients have already disconnected."""
 
     def send_to(self, server: MovingServer) -> None:
-        """Do nothing: their owners give them the new address."""
+        """Do nothing: whoever operates the clients gives them the new address."""
 
     def see_off(self, _server: MovingServer) -> Sequence[str]:
         """Return no addresses: all clients have already disconnected."""

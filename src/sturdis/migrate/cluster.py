@@ -36,7 +36,7 @@ from sturdis.target import ClusterRequest
 def reached(
     source: Address, target: ClusterRequest, spec: Spec, *, forwards: bool
 ) -> Iterator[ClusterPlace]:
-    """Yield both servers of a move in a cluster.
+    """Connect to the old and the new server in Kubernetes, through port forwards.
 
     Args:
         source: The address that clients in the cluster use, with credentials.
@@ -98,7 +98,7 @@ def _in_cluster(do: str, place: ClusterPlace) -> str:
 
 
 def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
-    """Refuse a deployment that is the old server, or that clients cannot reach as they did.
+    """Refuse a target that is the old server itself, or lacks the TLS that clients use.
 
     Raises:
         MigrateError: `migrate.not_suited`.

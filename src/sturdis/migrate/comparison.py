@@ -1,4 +1,7 @@
-"""Compares the values of two servers, key by key."""
+"""Compares the values of two servers, key by key.
+
+The leader is the current master, and the follower is the server that replicates it.
+"""
 
 import hashlib
 import time
@@ -15,7 +18,7 @@ Key = tuple[int | None, bytes]
 """A database and a key in it."""
 
 COMMON = Dialect(before_7=True)
-"""The commands that every supported release has."""
+"""Restricts reads to commands from before Redis 7.0, so that both servers are read alike."""
 
 WORDS_OF_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
 """Arguments per element, for write commands whose element order and batching may differ."""

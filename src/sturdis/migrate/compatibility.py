@@ -26,7 +26,7 @@ MODULE_OF_TYPE = {
 POD_MODULES = (
     "the pods of a Sturdis deployment load none of the modules that the Redis 8 image bundles"
 )
-"""The reason is in docs/decisions/migrate.md#modules."""
+"""Added to messages about a module that a pod lacks; docs/decisions/migrate.md#modules."""
 
 
 class OtherKeys(Struct, frozen=True):

@@ -1,4 +1,8 @@
-"""Carries out the steps of a move on two real servers."""
+"""Carries out the steps of a migration on the old and the new server.
+
+The leader is the current master, and the follower replicates it. A closed server has been made
+read-only. The marker, or note, is the key `sturdis:migrate`, which holds the migration's state.
+"""
 
 import threading
 import time
@@ -108,7 +112,7 @@ class Handover:
         self.forgetful: tuple[MovingServer, ...] = ()
         """Servers that forget their role when they are restarted."""
         self.astray: tuple[str, ...] = ()
-        """Addresses of clients that still use the server that was left."""
+        """Addresses of clients that are still connected to the former master."""
         self.still_open = False
         """Whether the server that clients have left cannot refuse writes."""
 
@@ -185,7 +189,7 @@ class Handover:
             leader.move_back()
 
     def _both(self, side: Side) -> tuple[MovingServer, MovingServer]:
-        """Return the server on a side, and the other one."""
+        """Return the server that `side` names (source or target), and then the other server."""
         return self._servers[side], self._servers[side.other]
 
     def _with_job_count(self, pair: Pair) -> Pair:
@@ -415,7 +419,7 @@ class Handover:
 
 
 def _current_note(server: MovingServer, **changes: Any) -> Note:
-    """Return the note of a server, with some changes.
+    """Read a server's migration marker, and return a copy with `changes` applied to its fields.
 
     Raises:
         MigrateError: `migrate.unclear`: somebody has removed it.

@@ -36,7 +36,7 @@ class Observed(Struct, frozen=True):
     """A server at one moment."""
 
     place: tuple[str, int]
-    """Host and port at which the other server reaches it."""
+    """The host and port at which the other server of the migration reaches this one."""
     usual_place: tuple[str, int]
     """Its host and port before the relay of `--forward` took that port over."""
     info: Mapping[str, str]
@@ -62,7 +62,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def is_cluster_node(self) -> bool:
-        """Whether it has only the keys of its hash slots."""
+        """Whether the server is a real Redis Cluster node, with only the keys of its hash slots."""
         return self.info.get("cluster_enabled") == "1" and not self.emulates_cluster
 
     @property
@@ -82,7 +82,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def expires_fields(self) -> bool:
-        """Whether single fields of a hash can expire there."""
+        """Whether the server supports a TTL on single hash fields."""
         return self.release.version[:2] >= FIELDS_EXPIRE[self.release.product]
 
     @property

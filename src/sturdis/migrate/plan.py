@@ -70,7 +70,7 @@ class Note(Struct, frozen=True):
     """The migration marker: a key that replication carries from one server to the other."""
 
     move: str
-    """An id, the same on both servers."""
+    """The migration's id, the same on both servers."""
     source: str
     target: str
     """The addresses, without logins."""
@@ -227,7 +227,7 @@ def next_step(goal: Goal, seen: Pair) -> Step | None:
 
 
 def is_reached(goal: Goal, seen: Pair) -> bool:
-    """Return whether nothing is left to do, if clients use the server that accepts writes.
+    """Return whether both servers are in the goal's state, assuming clients have been switched.
 
     Raises:
         MigrateError: As for `next_step`.

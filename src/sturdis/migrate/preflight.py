@@ -56,7 +56,7 @@ class Client(Struct, frozen=True):
 
 
 class Survey(Struct, frozen=True):
-    """Both servers before a move, and what uses the source."""
+    """Facts about both servers and the source's clients, collected before a migration."""
 
     source: Observed
     target: Observed
@@ -89,7 +89,7 @@ class Survey(Struct, frozen=True):
 
     @property
     def copies(self) -> bool:
-        """Whether keys are copied: as asked, or since the target cannot load what would be sent."""
+        """Whether keys are copied, not replicated: on request, or as the RDBs are incompatible."""
         return self.asked_to_copy or not observed.can_load(self.target, self.source)
 
     @property

@@ -63,11 +63,11 @@ class Route(Struct, frozen=True):
     """How a server in a cluster is reached."""
 
     socket: str
-    """Path of the local socket that leads to it."""
+    """Path of the local Unix socket that is forwarded to the server's pod."""
     place: tuple[str, int]
-    """The host name to verify in its certificate, if it uses TLS."""
+    """The host and port at which the other server reaches this one inside the cluster."""
     name: str
-    """The host's name that its certificate must have, if it uses TLS."""
+    """The host name to verify in the server's certificate, if it uses TLS."""
 
 
 class MovingServer(AbstractContextManager["MovingServer"]):
@@ -103,7 +103,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     @property
     def address(self) -> Address:
-        """Where this program reaches it now."""
+        """The address at which Sturdis currently reaches this server."""
         if self._route is not None:
             return replace(self.usual, host=self._route.name, path=self._route.socket)
         return replace(self.usual, port=self.port)
@@ -201,7 +201,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             pause.wait(POLL_SECONDS)
 
     def _runs(self) -> list[str]:
-        """Return the connections of runs, this one included."""
+        """Return the CLIENT LIST lines of all `sturdis migrate` processes, including this one."""
         return [
             line for line in self.list_clients().splitlines() if f" name={CLIENT_NAME} " in line
         ]
@@ -386,7 +386,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
                 self.order("CONFIG", "SET", name, value)
 
     def hosts(self) -> list[str]:
-        """Return the addresses of its machine that it listens on."""
+        """Return the local addresses that the server listens on."""
         bound = self.settings("bind").get("bind", "").split() or ["*", "-::*"]
         everywhere = {"*": "0.0.0.0", "::*": "::"}  # noqa: S104  as it does
         hosts = [everywhere.get(host.lstrip("-"), host.lstrip("-")) for host in bound]

@@ -76,7 +76,7 @@ class Former(Struct, frozen=True):
     ports: Sequence[Mapping[str, Any]]
 
     def port(self, number: int) -> Mapping[str, Any] | None:
-        """Return the port that clients use; None: it has none of that number."""
+        """Return the Service's entry in `ports` with this port number; None if there is none."""
         return next((port for port in self.ports if port["port"] == number), None)
 
 
@@ -168,7 +168,7 @@ def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
 
 
 def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
-    """Refuse to lead clients by a Service that cannot lead to the new server.
+    """Refuse `--forward` if the clients' Service cannot be repointed at the new server.
 
     Raises:
         ClusterError: `cluster.foreign`.
@@ -192,7 +192,7 @@ def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
 
 
 def others(found: Iterable[Manifest], service: Ref, pod: Manifest) -> tuple[str, ...]:
-    """Return the names of other Services that lead to the old server, too."""
+    """Return the names of other Services that also select the old server's pod."""
     excluded = {service.name, keeper_ref(service).name}
     names = (candidate["metadata"]["name"] for candidate in found if selects(candidate, pod))
     return tuple(name for name in names if name not in excluded)

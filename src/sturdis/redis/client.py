@@ -57,7 +57,7 @@ def login_refused(address: Address, reply: ErrorReply) -> AccessError:
 
 
 def _password_hint(password: str) -> str:
-    """Return a line on what a file or a variable may have added to a password, if anything."""
+    """Return a hint if the password has white space or quotes around it; otherwise ""."""
     if password != password.strip():
         end = "ends" if password[-1].isspace() else "begins"
         return f"\nthe password {end} with white space, which is sent as part of it"
@@ -254,7 +254,7 @@ class Link(AbstractContextManager["Link"]):
 
     @property
     def address(self) -> Address:
-        """The address that it was opened to, with credentials."""
+        """The address that this connection was opened to, with credentials."""
         return self._address
 
     @property

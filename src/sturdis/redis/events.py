@@ -69,7 +69,10 @@ def extent(link: Connection, queue: Queue) -> Extent:
 
 
 def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
-    """Return whether a stream has these events, and so all since the oldest of them."""
+    """Return whether the queue's events stream still contains every one of `event_ids`.
+
+    Trimming removes the oldest events first, so all later events are then present too.
+    """
     commands = [("XRANGE", queue.key("events"), event_id, event_id) for event_id in {*event_ids}]
     return all(event_ids) and all(map(parse, ask(link, commands)))
 

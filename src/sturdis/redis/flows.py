@@ -58,7 +58,10 @@ def dead_ends(
 def _judge(
     link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[DeadEnd]:
-    """Yield the stuck pairs. A child is read before its parent, in case it finishes meanwhile."""
+    """Check (parent id, child key) pairs, and yield those in which the parent is stuck.
+
+    A child is read before its parent, in case it finishes meanwhile.
+    """
     commands: list[Command] = []
     for job, child in pairs:
         key, awaited = child or queue.key(job), _awaited(queue, job)

@@ -31,7 +31,7 @@ class Glances:
         self._in_use: dict[Queue, dict[object, int]] = {}
 
     def look(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
-        """Return the same as `queues.look`, for names that were those of queues before.
+        """Return a snapshot of each queue, as `queues.look` does. `names` must be known queues.
 
         Raises:
             RefusedError: The user may not read them.
@@ -61,13 +61,17 @@ class Glances:
         return queues.with_added_ms(link, snapshots) + queues.look(link, doubtful, late_ms=late_ms)
 
     def keep_only(self, names: set[Queue]) -> None:
-        """Forget all other queues."""
+        """Drop the cached state of every queue that is not in `names`."""
         self._in_use = {name: keys for name, keys in self._in_use.items() if name in names}
 
     def _ask(
         self, link: Link, questions: Mapping[Queue, Sequence[Command]]
     ) -> dict[Queue, dict[Command, Reply]]:
-        """Return the replies to the questions, without those about keys that do not exist."""
+        """Run each queue's read commands, and return the replies by queue and command.
+
+        Commands for keys that were recently absent are skipped, unless one EXISTS finds any of
+        those keys.
+        """
         direct, skipped = {}, {}
         for name, commands in questions.items():
             in_use = self._in_use.get(name)

@@ -2,6 +2,9 @@
 
 Only the first search scans all keys. Later ones are mostly glances, which re-read the known queues
 and scan one slice of the keys; docs/decisions/monitoring.md#rounds.
+
+A round is one periodic check of the server. A survey is a round that also samples keys and reads
+every queue in full.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -35,7 +38,7 @@ class _Database:
     queues: set[Queue] = field(default_factory=set)
     cursor: bytes = b"0"
     is_searched: bool = False
-    """Whether a walk has reached the end at least once."""
+    """Whether SCAN has completed at least one full pass over the database."""
     rejected: set[Queue] = field(default_factory=set)
 
 
@@ -97,11 +100,11 @@ class KnownOnNode:
 
     @property
     def is_new(self) -> bool:
-        """Whether it was never searched."""
+        """Whether this master has never been searched for queues."""
         return not self._databases
 
     def extend(self, link: Link, db: int | None, found: FoundNames) -> FoundNames:
-        """Return the names of a brief search with the known queues, and those of the next slice.
+        """Add the cached queues, and those in the next SCAN slice, to a partial search result.
 
         Raises:
             RefusedError: The user may not list the keys.
@@ -158,7 +161,7 @@ class KnownQueues:
         """Whether the searches of this round sample keys and read each queue anew."""
 
     def begin_round(self, *, is_survey: bool) -> None:
-        """Forget what only held for the last round."""
+        """Drop the last round's cached snapshots; before a survey, also the cached settings."""
         self.is_survey = is_survey
         if is_survey:
             self._by_address.clear()

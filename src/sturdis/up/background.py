@@ -152,7 +152,7 @@ class Status(Struct, frozen=True):
     trouble: str = ""
     """Why the server could not be queried; empty if it answered."""
     seconds: int = 0
-    """Its uptime."""
+    """The server's uptime."""
     memory: int = 0
     """Bytes in use."""
     limit: int = 0

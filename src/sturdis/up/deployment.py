@@ -54,11 +54,11 @@ class UpRequest:
     password: str | None = field(default=None, repr=False)
     """The password that clients need; None for none. Required to listen beyond loopback."""
     adopt: bool = False
-    """Take over the server that an `up` which was killed left on the folder."""
+    """Whether to take over a server that a killed `up` left running on the data folder."""
     command: tuple[str, ...] = ()
     """A command to run beside the server, which ends with it."""
     drills: bool = False
-    """Whether `sturdis drill` may break it; data may be lost."""
+    """Whether `sturdis drill` may inject faults into the server, which can lose data."""
     archive: str | None = None
     """Address of the store that gets every write; None: there is no archive."""
     promote: str | None = None

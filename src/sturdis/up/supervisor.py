@@ -279,7 +279,7 @@ class RunState(Struct, frozen=True):
     life: int = 1
     """How often the server was started."""
     served: bool = False
-    """Whether it was ever ready."""
+    """Whether the server has been ready at least once."""
     reply: str = "+PONG"
     """The last reply to PING that was reported."""
     silent: int = 0
@@ -369,7 +369,7 @@ def _serve(state: RunState, reply: str) -> Step:
 
 
 def _replied(state: RunState, reply: str) -> Step:
-    """Report a reply that differs from the last; `Loading` reports a server that loads."""
+    """Report a PING reply that differs from the previous one, unless it is LOADING."""
     if reply == state.reply or reply.startswith(liveness.LOADING):
         return state, ()
     return replace(state, reply=reply), (Notify(Answers(reply)),)

@@ -41,7 +41,7 @@ class BrokenDeployment:
     now: Callable[[], int]
     """The clock of the ledger, in milliseconds since 1970."""
     pods: LoadPods
-    """Producers and workers."""
+    """The pods that run the drill's BullMQ producers and workers."""
     prefix: str
     """BullMQ's prefix of the drill's queues."""
     declare_off: Callable[[str], None]

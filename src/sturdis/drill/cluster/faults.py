@@ -1,4 +1,8 @@
-"""Faults that are injected into a deployment in Kubernetes."""
+"""Faults that are injected into a deployment in Kubernetes.
+
+A hook is a command from the user's `--hooks` file, such as one that powers a node off. The ledger
+is the drill's log of job and server events.
+"""
 
 import time
 from collections import Counter
@@ -162,7 +166,7 @@ class NodeCrashed(ClusterFault):
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Right]:
-        """Return the rights to watch nodes, and to declare one off."""
+        """Yield the RBAC permissions to watch nodes, and to mark one as out of service."""
         yield from (Right(verb, NODE, "") for verb in ("get", "watch"))
         yield from nodes.rights(namespace)
 

@@ -39,7 +39,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="kebab"):
-    """The commands; an empty one means that its fault is not available."""
+    """The user's commands from the `--hooks` file. A fault whose command is empty cannot run."""
 
     kill: Command = ()
     """Kill process 1 of the server's container, which ignores signals from inside."""
@@ -95,7 +95,7 @@ def names_server(command: Command) -> bool:
 
 
 def abilities(hooks: Hooks) -> Abilities:
-    """Return each ability of a cluster with the reason why it is missing; empty if present."""
+    """Map each action that drills need to why `hooks` cannot perform it; "" if it is possible."""
 
     def why(command: Command, key: str) -> str:
         return "" if command else f"no command `{key}` for it in the file of --hooks"

@@ -203,7 +203,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
 
     @property
     def writers(self) -> Sequence[str]:
-        """The languages that make load."""
+        """The languages whose BullMQ client generates load, each in a pod of its own."""
         return tuple(self._images)
 
     def pod(self, writer: str) -> Ref:
@@ -418,7 +418,7 @@ class PodLoad(AbstractContextManager["PodLoad"]):
             self._parts = parts.pop_all()
 
     def stop_adding(self) -> None:
-        """Stop its producers. Its workers go on."""
+        """Stop the load's producers. Its workers go on."""
         self._process.stop_adding()
 
     def wait_until_added(self, seconds: float) -> None:

@@ -197,7 +197,7 @@ class ClusterDrillTarget:
         return node
 
     def _images(self) -> Mapping[str, str]:
-        """Return the image of each language that makes load."""
+        """Return the container image of each load pod, by the language of its BullMQ client."""
         images = self.hooks.images
         chosen = {"python": images.python or self.spec.tools.image or "", "node": images.node}
         return {language: image for language, image in chosen.items() if image}

@@ -20,7 +20,7 @@ TOLERANCE = 60.0
 """Allowed difference in seconds between the clock that was set and the server's TIME."""
 
 LATE = 60_000
-"""A TTL in milliseconds that no key of a drill has, unless the clock was ahead."""
+"""A `stalled-check` key with a longer TTL, in milliseconds, was set while the clock was ahead."""
 
 
 class ClockStepFault(ShimFault):

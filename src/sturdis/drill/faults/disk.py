@@ -1,4 +1,8 @@
-"""Disk faults: power cuts, slow and failed fsyncs, and a full disk."""
+"""Disk faults: power cuts, slow and failed fsyncs, and a full disk.
+
+The shim is an LD_PRELOAD library that records, delays or fails the server's fsyncs. An increment is
+an incremental AOF file.
+"""
 
 import contextlib
 import os
@@ -68,7 +72,7 @@ class ShimFault(RigFault):
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
-        """Return the plan with the shim."""
+        """Return the test server's setup, changed so that the server preloads the shim library."""
         del options
         return replace(plan, preload=True)
 
@@ -254,7 +258,7 @@ class SmallDiskFault(RigFault):
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
-        """Return the plan with a small disk."""
+        """Return the test server's setup, changed to keep the data on a tmpfs of `options.size`."""
         return replace(plan, small_disk=options.size)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -340,7 +344,7 @@ class DiskFullRewriteFault(SmallDiskFault):
             self.rig.call("SET", f"sturdis:drill:ballast:{number}", self.dice.randbytes(MIB))
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Leave half the room that a base needs, let the server rewrite, and kill it."""
+        """Fill the disk until only half an AOF base fits, start a rewrite, and kill the server."""
         self.fill(self.options.ballast * MIB // 2)
         self.rig.call("BGREWRITEAOF")
         self.counts["unmet"] += not wait_for(self._has_failed, REWRITTEN_WITHIN)

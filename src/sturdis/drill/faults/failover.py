@@ -40,7 +40,7 @@ WINDOW = 5000
 
 
 class FailoverFault(RigFault):
-    """SIGKILL or SIGSTOP for the master of an `up` with several servers, beside the rig's server.
+    """Kills or freezes the master of a Sentinel deployment that this fault starts with `up`.
 
     `failovers`: rounds in which a replica took over, and the former master became its replica.
     """

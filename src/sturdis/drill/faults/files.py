@@ -1,4 +1,8 @@
-"""Damage to the append-only file, done while the server is down."""
+"""Damage to the append-only file, done while the server is down.
+
+An increment is an incremental AOF file. The guard is Sturdis' check of the AOF before each start,
+which truncates a torn tail and refuses other damage.
+"""
 
 import shutil
 from collections import Counter
@@ -90,7 +94,7 @@ class TornTailFault(TornFault):
     figures_from_zero = (*TornFault.figures_from_zero, "unmet")
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Cut the end off."""
+        """Truncate the file inside a command or transaction; return events for the lost data."""
         lowest = max(0, len(content) - self.options.most)
         for _try in range(TRIES if content else 0):
             truncated = content[: self.dice.randrange(lowest, len(content))]
@@ -107,7 +111,7 @@ class NulTailFault(TornFault):
     figures_from_zero = (*TornFault.figures_from_zero, "overwritten")
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Write zero bytes."""
+        """Put zero bytes at the end of the file; return events for any data that they overwrite."""
         over = self.dice.choice((0, self.dice.randint(1, self.options.over)))
         zeros = self.dice.randint(1, self.options.most)
         intact = content[: max(0, len(content) - over)]
@@ -327,7 +331,7 @@ class TornMultiFault(CopiesFault):
     last_script = LAST
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Try every cut, and some of them with zero bytes behind."""
+        """Truncate a copy at each offset of the last transaction; also pad some with zero bytes."""
         del number
         cuts = inside(self.written)
         with_nuls = cuts[:: self.options.every]

@@ -218,7 +218,7 @@ class MemoryKernelFault(RigFault):
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
-        """Return the plan with the limit, and the `maxmemory` that a deployment gets for it."""
+        """Return the test server's setup with a cgroup memory limit and a matching `maxmemory`."""
         limit = options.limit
         maxmemory = str(limit * spec.MAXMEMORY_PERCENT // 100)
         return replace(plan, memory_limit=limit, settings={"maxmemory": maxmemory})

@@ -73,12 +73,12 @@ class ProxyFault(RigFault):
 
 
 class CutConnectionsFault(ProxyFault):
-    """Replies are swallowed, and then all connections cut."""
+    """The proxy drops the server's replies for a moment, and then resets all connections."""
 
     options: fault_options.CutConnections
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Swallow and cut, as often as the options say."""
+        """Drop replies and then reset all connections, as many times as the options say."""
         del number
         proxy = self._opened()
         swallowed, cut_off = proxy.swallowed, proxy.cut_off
@@ -101,7 +101,7 @@ class SlowLinkFault(ProxyFault):
     options: fault_options.SlowLink
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Delay for as long as the options say."""
+        """Add latency to all traffic, for the duration in the options."""
         del number
         delay = self._opened().delay = self.options.delay / 1000
         began = time.monotonic()
@@ -222,7 +222,7 @@ class ClientStormFault(RigFault):
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
-        """Return the plan with a limit of open files."""
+        """Return the test server's setup, with its open files limited to `options.files`."""
         return replace(plan, file_limit=options.files)
 
     def inject(self, number: int) -> Sequence[Event]:

@@ -283,7 +283,7 @@ class OperatorBugFault(RigFault):
     figures_from_zero = ("keys", "left_by_operator", "left_by_sturdis")
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Replay the bug, and then the same on `up`."""
+        """Replay the bug on plain servers, and then cause the same failure under `sturdis up`."""
         replay_bug, break_up = BUGS[self.options.issue]
         folder = self.rig.data.parent / f"replay-{number}"
         program = self.rig.server.path

@@ -144,7 +144,7 @@ class StopFault(RigFault):
     _step: int | None = None
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Stop the process."""
+        """Freeze the server with SIGSTOP."""
         del number
         self._step = self.rig.freeze()
         self.counts["unmet"] += not wait_for(self._is_stopped, STOPPED_WITHIN)

@@ -1,4 +1,8 @@
-"""Base class and helpers for faults of a local server: kill, repair, restart and count."""
+"""Base class and helpers for faults of a local server: kill, repair, restart and count.
+
+The rig is the server that the drill starts for itself. The guard is Sturdis' check of the AOF
+before each start. The ledger is the drill's log of job and server events.
+"""
 
 import re
 import shutil
@@ -56,7 +60,7 @@ class RigFault:
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
-        """Return the plan of a rig, with what the fault needs added to it."""
+        """Return the test server's setup, adapted to this fault. By default it is unchanged."""
         del options
         return plan
 
@@ -221,9 +225,10 @@ def require(
 
 
 def jobs_written(rig: Rig) -> set[str]:
-    """Return the UUIDs in complete transactions of the incremental AOFs. Every add is one.
+    """Return the UUIDs of the jobs in complete transactions of the incremental AOFs.
 
-    Where nothing was rewritten since the load began, the base is empty.
+    Every add is a transaction. The base file is not read: it is empty unless the AOF was rewritten
+    since the load began.
     """
     increments = (rig.data / guard.FOLDER).glob("*.incr.aof")
     whole = (path.read_bytes().rpartition(EXEC)[0] for path in increments)

@@ -2,6 +2,8 @@
 
 Each copy has its own folder below `home`. Its server listens on a Unix socket there, and dies with
 the thread that started it.
+
+The guard is Sturdis' check of the AOF before each start. An increment is an incremental AOF file.
 """
 
 import contextlib
@@ -211,7 +213,7 @@ class TrialServer:
 
 
 def failed(cuts: Sequence[int], trial: Callable[[int], bool]) -> list[int]:
-    """Return the cuts for which `trial` is False; several are tried at once.
+    """Call `trial` for each truncation offset, in parallel; return those for which it is False.
 
     Raises:
         SturdisError: What a trial raised; the others are ended first.

@@ -81,7 +81,7 @@ class ServerUpgradeFault(VersionFault):
     wanted = "reads all data of"
 
     def suits(self, other: Server) -> bool:
-        """Return whether it is of another release, and reads what the old one writes."""
+        """Return whether `other` is a different release that can load the current server's data."""
         same = (other.product, other.version[:2]) == (self.old.product, self.old.version[:2])
         return not same and servers.can_read(other, self.old)
 
@@ -129,7 +129,7 @@ class ServerDowngradeFault(VersionFault):
     wanted = "does not read all data of"
 
     def suits(self, other: Server) -> bool:
-        """Return whether it cannot read what the current server writes."""
+        """Return whether `other` is unable to load the current server's data."""
         return not servers.can_read(other, self.old)
 
     def inject(self, number: int) -> Sequence[Event]:

@@ -102,11 +102,11 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
 
     @property
     def status(self) -> int | None:
-        """Its exit status; None while it runs."""
+        """The exit status of the process; None while it runs."""
         return self._process.poll()
 
     def stop_adding(self) -> None:
-        """Stop its producers. Its workers go on."""
+        """Stop the load's producers. Its workers go on."""
         self._send(b"stop adding")
 
     def wait_until_added(self, seconds: float) -> None:

@@ -209,7 +209,7 @@ class Producer:
 
 
 def _intents(order: JobOrder) -> tuple[Intent, ...]:
-    """Return the intents of an order: one job, or a parent and its children."""
+    """Return the `Intent` events to log before an add: of one job, or of a parent and children."""
     at, kind = now(), order.kind.value
     first = Intent(at, str(uuid4()), order.queue, kind, order.delay)
     if order.kind is not JobKind.FLOW:

@@ -77,7 +77,7 @@ class BareServer:
             return False
 
     def call(self, *words: str | int) -> Reply:
-        """Return its reply to a command.
+        """Send one command to the server and return its reply.
 
         Raises:
             SturdisError: It does not answer.
@@ -94,7 +94,7 @@ class BareServer:
         return replies.parse(replies.text(self.call("INFO", section)))
 
     def keys(self) -> int:
-        """Return how many keys it has."""
+        """Return how many keys the server has."""
         return replies.count(self.call("DBSIZE"))
 
     def stop(self) -> None:

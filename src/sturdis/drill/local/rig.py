@@ -93,7 +93,7 @@ class Rig(AbstractContextManager["Rig"]):
         self.guarded: list[GuardResult] = []
         """The AOF guard's result for each start at which it changed something."""
         self.cgroup: Path | None = None
-        """The control group that limits its memory, if the plan does."""
+        """The cgroup that limits the server's memory; None if the plan sets no limit."""
         self._process: ServerProcess | None = None
         self._process_step = 0
         self._round = 0

@@ -108,7 +108,10 @@ class FsyncWatch(AbstractContextManager["FsyncWatch"]):
 
 
 def fsync_sample(reply: Reply) -> FsyncSample:
-    """Read a sample. A server without an append-only file has no fsync that could be late."""
+    """Parse one sampled reply: AOF enabled, delayed fsyncs, pending fsyncs, and TIME.
+
+    A server with the AOF off counts as having no delayed or pending fsync.
+    """
     *fields, at = reply if isinstance(reply, tuple) else (b"", b"", b"", None)
     enabled, delayed, pending = (
         field.decode() if isinstance(field, bytes) else "" for field in fields

@@ -71,7 +71,7 @@ class FsyncRecord:
     under_way: float | None
     """When an fsync that has not completed began; None: there is none."""
     increment: bool
-    """Whether it is an increment of the append-only file."""
+    """Whether the file is an incremental AOF."""
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ class Shim:
         return max([self.count(SwitchWord.LONGEST) / SECOND, *(now - began for began in waits)])
 
     def under_way(self) -> bool:
-        """Return whether an fsync of an increment is under way."""
+        """Return whether an fsync of an incremental AOF is in progress."""
         return any(record.under_way and record.increment for record in self.covered().values())
 
     def covered(self) -> Mapping[tuple[int, int], FsyncRecord]:
@@ -179,7 +179,7 @@ class Shim:
         return changes
 
     def settle(self, *, durable: bool) -> None:
-        """Match the records to the files on disk, which the guard may have cut. No server may run.
+        """Update the fsync records after files were truncated or deleted. No server may run.
 
         Args:
             durable: Whether everything that exists now is on disk, as after a power cut.

@@ -70,7 +70,7 @@ class Group:
 
 @dataclass(frozen=True)
 class Site:
-    """The parts of a run that outlast an election."""
+    """The state of one `up` that is kept when all members restart to elect a new master."""
 
     path: Path
     events: "SimpleQueue[GroupEvent]" = field(default_factory=SimpleQueue)
@@ -80,7 +80,7 @@ class Site:
     folders: dict[str, DataFolder] = field(default_factory=dict)
     """The open data folders. They stay locked, as a killed server's child may still hold a lock."""
     locks: ExitStack = field(default_factory=ExitStack)
-    """Releases the folders."""
+    """Closing this stack unlocks the data folders."""
 
 
 def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why: str = "") -> Group:

@@ -63,9 +63,9 @@ class Member:
         self._limits = limits
         self._events = events
         self.is_ready = False
-        """Whether it was ever ready."""
+        """Whether the member has been ready at least once."""
         self.is_over = True
-        """Whether it has ended for good, or was never started."""
+        """Whether the member has ended for good, or was never started."""
         self.trouble = ""
         """The error code of its last failed start; empty once it is ready."""
 
@@ -75,11 +75,11 @@ class Member:
         threading.Thread(target=self._run, daemon=True).start()
 
     def ask_to_stop(self) -> None:
-        """Ask it to save its data and exit. A second request kills it."""
+        """Ask the member to save its data and exit. A second request kills it."""
         self._host.events.put(StopRequested(signal.SIGTERM))
 
     def kill(self) -> None:
-        """Kill its process, which is then started again."""
+        """Kill the member's process, which its supervisor then restarts."""
         self._host.act(KillServer())
 
     def fence(self) -> None:

@@ -1,4 +1,9 @@
-"""Follows the servers and sentinels of a running deployment: who is master, and who could be."""
+"""Follows the servers and sentinels of a running deployment: who is master, and who could be.
+
+A stamp is a counter that is written to the master and replicated, so that each server's files show
+how recent they are. In an election, `up` stops all servers and starts the one with the newest data
+as master.
+"""
 
 import time
 from collections.abc import Mapping

@@ -120,7 +120,7 @@ class _Run:
         """When members that could not run are tried again, by the monotonic clock."""
 
     def run(self) -> int:
-        """Run it, and return the exit status.
+        """Run the deployment until it is stopped, and return the exit status.
 
         Raises:
             SturdisError: No server can be master.

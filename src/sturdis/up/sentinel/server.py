@@ -1,4 +1,8 @@
-"""Prepares each start of a server in a Sentinel deployment: its master, and a data backup."""
+"""Prepares each start of a server in a Sentinel deployment: its master, and a data backup.
+
+A stamp is a replicated counter that shows how recent a server's data is. In an election, `up`
+compares the stopped servers and starts the one with the newest data as master.
+"""
 
 import re
 import threading
@@ -63,7 +67,7 @@ class ReplicatedServer:
         self.folder.write_conf(sentinel_conf.server_conf(self.spec, setup))
 
     def keep(self, holding: Holding) -> None:
-        """Keep a copy of its data, and report it.
+        """Back up this server's data files, which `holding` describes, and notify the user.
 
         Raises:
             DataError: `data.not_writable`.
