@@ -211,7 +211,7 @@ class SettingChanges(Struct, frozen=True):
     """What the server's statistics say about changes of its settings since it started."""
 
     made: bool = False
-    """Whether CONFIG SET or REPLICAOF changed one, or may have."""
+    """Whether CONFIG SET or REPLICAOF has changed a setting, or may have."""
     counted: bool = True
     """Whether the statistics go back to the start."""
     is_certain: bool = True

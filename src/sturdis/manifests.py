@@ -72,7 +72,7 @@ class Ref(Struct, frozen=True):
     namespace: str = ""
 
     def __str__(self) -> str:
-        """Return it as kubectl writes it: statefulset/redis; without a name, statefulsets."""
+        """Return the reference in kubectl's form: `statefulset/redis`, or `statefulsets`."""
         return f"{self.kind.kind.lower()}/{self.name}" if self.name else self.kind.resource
 
 

@@ -23,19 +23,19 @@ class Provider:
     key: str
     name: str
     settings: str
-    """Where its settings are changed, to follow "set maxclients"."""
+    """Where the provider lets users change settings, as a phrase to follow "set maxclients"."""
     no_eviction: str
     """How to stop evictions."""
     persistence: Literal["file", "replicas", "built in"]
     """What keeps jobs when a node fails: an optional AOF, only replicas, or built-in storage."""
     durability: str
-    """How to turn that on; if it is built in, what it is."""
+    """Advice on how to enable persistence; a description of it if it is always on."""
     hosts: str = ""
     """Regular expression of its host names; empty if they do not identify it."""
     mark: tuple[str, str] | None = None
     """A field of INFO and a substring of its value, which identify the provider."""
     refuses: tuple[str, ...] = ()
-    """Those commands that it refuses and that Sturdis would otherwise send or advise."""
+    """The commands that the provider refuses, of those that Sturdis would send or advise."""
     bills_commands: bool = False
     """Whether each command costs money or quota, on some plans at least."""
     is_container: bool = False

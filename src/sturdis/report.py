@@ -75,7 +75,7 @@ class Finding(Struct, frozen=True):
     """The evidence."""
     verdict: Verdict
     why: str
-    """Why it matters."""
+    """Why the finding matters."""
     do: str
     """What to type next; empty: nothing."""
     problem: str = ""
@@ -91,7 +91,7 @@ class Finding(Struct, frozen=True):
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The names by which `--ignore` accepts it."""
+        """The ids that `--ignore` can name to accept this finding."""
         return unseen_ids(self.check) if self.verdict is Verdict.UNKNOWN else (self.check,)
 
 

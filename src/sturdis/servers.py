@@ -436,16 +436,16 @@ class Defect(Struct, frozen=True):
 
     product: Product
     first: Version
-    """First release that is known to have it."""
+    """The first release that is known to have the defect."""
     fixed: Version | None
-    """First release without it; None: not fixed yet."""
+    """The first release without the defect; None if it is not fixed yet."""
     what: str
     do: str
-    """How to avoid it."""
+    """Advice on how to avoid the defect."""
     reference: str
     """Project and number of the issue."""
     costs_jobs: bool
-    """Whether BullMQ can lose acknowledged jobs by it."""
+    """Whether the defect can make BullMQ lose acknowledged jobs."""
     guarded: bool = False
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
@@ -477,7 +477,7 @@ DEFECTS: Sequence[Defect] = (
         "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
     ),
 )  # fmt: skip
-"""Measured on the test matrix, and on Valkey 8.0.1 (WAITAOF)."""
+"""The known server defects, measured on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
 
 
 def of(product: Product, version: Version) -> tuple[Defect, ...]:
@@ -498,7 +498,7 @@ class Vulnerability(Struct, frozen=True):
     name: str
     """Its CVE id, or else its number in the project's tracker."""
     fixed: Mapping[tuple[int, int], int | None]
-    """Release line to its first patch without it; None: the line never got the fix."""
+    """The first fixed patch number of each (major, minor); None if that line was never fixed."""
     source: str
 
 
@@ -537,7 +537,10 @@ VULNERABILITIES: Sequence[Vulnerability] = (
         "GHSA-mvcj-73cw-22m4",
     ),
 )  # fmt: skip
-"""docs/decisions/servers.md#vulnerabilities. A known line that a row omits never had it."""
+"""The known code-execution vulnerabilities: docs/decisions/servers.md#vulnerabilities.
+
+A known release line that an entry omits never had that vulnerability.
+"""
 
 RECOMMENDED: dict[Product, tuple[Version, ...]] = {
     "redis": (

@@ -28,7 +28,7 @@ _HARMLESS = re.compile(r"[a-z0-9 ]*")
 
 JOBS = 3_000
 SECONDS = 20.0
-"""The benchmark ends at whichever comes first."""
+"""The benchmark ends after `JOBS` jobs or this many seconds, whichever comes first."""
 
 POLL_SECONDS = 0.1
 

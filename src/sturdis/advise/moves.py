@@ -66,7 +66,7 @@ MOVES: Sequence[Move] = (
         "queue's name",
     ),
 )
-"""Measured: docs/move-or-scale.md#alternatives."""
+"""The ways to scale that `advise` offers. Measurements: docs/move-or-scale.md#alternatives."""
 
 
 class Verdict(Struct, frozen=True):

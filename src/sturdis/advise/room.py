@@ -186,7 +186,7 @@ def _clients(info: Mapping[str, str]) -> Room:
 
 
 def _numbers(info: Mapping[str, str]) -> Callable[..., int]:
-    """Return a function that gives the largest of some fields; 0: there is none."""
+    """Return a function that takes names of INFO fields and returns their largest value, or 0."""
     return lambda *names: max(replies.number(info, name) for name in names)
 
 

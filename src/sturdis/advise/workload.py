@@ -69,7 +69,7 @@ class Workload(Struct, frozen=True):
     processor: float | None
     """Share of a core that the thread which runs commands used; None: the server does not say."""
     system: float
-    """The part of it that the kernel used, mostly to read from clients and write to them."""
+    """The part of `processor` spent in the kernel, mostly on network I/O with clients."""
     lasting: float | None
     """The average of `processor` since the server started; None within its first hour."""
     growth: float

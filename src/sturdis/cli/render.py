@@ -160,10 +160,10 @@ def _print_compose(output: Output, spec: "Spec", environment: str | None) -> Non
 
 
 def _print_resources(output: Output, resources: "OperatorResources") -> None:
-    """Print what the resources cost, then the resources.
+    """Print the drawbacks of an operator's custom resources, and then the resources.
 
-    The costs are comments, so that a file keeps them; where that is not on the screen, they are
-    warnings as well.
+    The drawbacks are YAML comments, so that a saved file keeps them. If stdout is not a terminal,
+    or with `--json`, they are printed as warnings.
     """
     if output.json or not cli_output.is_terminal(sys.stdout):
         for cost in resources.costs:

@@ -218,7 +218,7 @@ def _on_one_line(text: str) -> str:
 
 
 def result_values(repaired: "Repaired") -> dict[str, object]:
-    """Return the facts for JSON."""
+    """Return the plan and the result of a repair as a JSON object."""
     plan = repaired.plan
     return {
         "folder": plan.folder,

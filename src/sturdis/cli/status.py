@@ -36,7 +36,7 @@ def command(output: Output) -> int:
 
 
 def _members(status: "Status") -> dict[str, list[str]]:
-    """Return the members of a Sentinel deployment that do not run, and its kept copies."""
+    """Return a Sentinel deployment's stopped members, and the backups of its servers' data."""
     from pathlib import Path
 
     from sturdis.local import data_folder, members

@@ -149,7 +149,7 @@ def _write_error(output: Output, junit: str | None, error: SturdisError) -> None
 
 
 def _announce(output: Output, server: str, *, asks: bool) -> None:
-    """Name the server before a change; JSON has it in `target` and `origin`."""
+    """Print which server is about to be changed. With `--json`, only before a question."""
     if asks or not output.json:
         output.aside(f"server   {server}")
 

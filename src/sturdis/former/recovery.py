@@ -115,7 +115,7 @@ def choose(
     wanted: plan.Wanted,
     options: Options,  # noqa: ARG001
 ) -> Record:
-    """Return the last export that ended before a time, or before the one accident that fits."""
+    """Return the export to restore from: the last before the wanted time or mass deletion."""
     with temporary_folder("accidents") as folder:
         chooser = choice.Chooser(store, link, names, FolderStore(str(folder)))
         if isinstance(wanted, plan.AtTime) and (time_ms := chooser.last_before(wanted.time_ms)):
@@ -146,7 +146,10 @@ def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
 
 
 def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tuple[Loss, ...]:
-    """Return the unaccepted losses up to a later state of the server."""
+    """Return the job losses that the user has not accepted, including any since the export.
+
+    `record` describes the export, and `queues` is the server's later state.
+    """
     latest = loss_since(record, queues)
     return retention.recorded(record, listing, [latest] if latest else [])
 
@@ -184,7 +187,7 @@ class Missing(Struct, frozen=True):
     release: int
 
     def save(self, export: Export) -> int:
-        """Save the jobs for `queues restore`, and return how many: none that may be finished."""
+        """Write the jobs to `export` and return their number; 0 if they may already have run."""
         if self.ran == "unknown":
             return 0
         if self.state == "active":
@@ -198,7 +201,7 @@ class Missing(Struct, frozen=True):
 def find_missing(
     request: missing.MissingRequest, live: Link | None, tell: Tell
 ) -> Generator[Missing, None, None]:
-    """Yield the jobs that a server came back without, the oldest loss first."""
+    """Yield the archived jobs that the server lacked after a gap in the archive, oldest first."""
     with temporary_folder("missing") as folder:
         path, policy = folder / "missing.jsonl", rules.Policy(removed=True, rerun_active=True)
         groups = missing.search(request, live, None, tell).ids

@@ -38,7 +38,7 @@ def apply(
     new_ids: bool = False,
     release: int = 0,
 ) -> Restored:
-    """Restore the file."""
+    """Restore the jobs in the export file `path`, as `planned` describes."""
     return restore.restore(
         link, path, planned.saved, done, again=planned.again, new_ids=new_ids, release=release
     )

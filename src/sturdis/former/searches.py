@@ -80,7 +80,7 @@ def find_names(
 
 
 def find_all(link: Link, seconds: float) -> Names:
-    """Search all databases and masters for the names of queues, for so long."""
+    """Search all databases and masters for the names of queues, for at most `seconds`."""
     with Masters(link) as masters:
         return reading.find_on(masters, seconds)
 

@@ -21,9 +21,9 @@ class Progress(Struct, frozen=True):
     """The progress of a deployment that is not ready yet."""
 
     seconds: float
-    """Time since it was applied."""
+    """Seconds since the deployment was applied."""
     stage: str
-    """What it waits for, in a few words."""
+    """What the rollout is waiting for, in a few words."""
     troubles: tuple[Trouble, ...]
     """The problems that keep it from becoming ready."""
 

@@ -104,7 +104,11 @@ def _prune(top: Path, newest: Path) -> tuple[str, ...]:
 
 
 def _position(copy: Path) -> tuple[list[int], str]:
-    """Rank a copy by its stamps first: a promoted backup has a later term, and less history."""
+    """Return a backup's sort key: its replication position, then its name.
+
+    The position's sequence number outranks its election term, because a promoted backup has a later
+    term but less history.
+    """
     with contextlib.suppress(OSError, ValueError):
         term, sequence, after = map(int, (copy / POSITION).read_text().split())
         return [sequence, term, after], copy.name

@@ -33,7 +33,7 @@ class ServerProcess(Protocol):
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The server's process id."""
 
     def terminate(self) -> None:
         """Ask the server to save its data and exit (SIGTERM)."""
@@ -109,7 +109,7 @@ class Adopted:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The server's process id."""
         return self._pid
 
     def terminate(self) -> None:

@@ -80,7 +80,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
 
     Raises:
         TargetError: It cannot be reached, or does not answer as Redis; so do all methods.
-        AccessError: It refuses the login.
+        AccessError: The server refuses the login.
     """
 
     def __init__(self, address: Address, port: int = 0, route: Route | None = None) -> None:

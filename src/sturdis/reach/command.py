@@ -78,7 +78,9 @@ def call(
 def reach_as_released(
     target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
 ) -> Iterator[tuple[Address, str, Commands]]:
-    """Yield address, name and commands of a server; REDIS_URL serves unless the verb changes data.
+    """Connect, and yield the tuple of earlier releases: address, name and `Commands`.
+
+    REDIS_URL is the fallback target, unless the command changes data.
 
     Raises:
         SturdisError: As for `reach`.

@@ -34,7 +34,7 @@ def identify(address: Address) -> Identity:
     Raises:
         UsageError: `usage.tls`.
         TargetError: No Redis answers, or it has no such database.
-        AccessError: It refuses the credentials.
+        AccessError: The server refuses the credentials.
     """
     try:
         return _ask(client.admitted(address))

@@ -28,7 +28,7 @@ class Reached:
     address: Address
     """The address with credentials: a Sentinel group's master, or the named node of a Cluster."""
     name: str
-    """Its name in messages."""
+    """The server's name in messages."""
     commands: Commands
     """Builds suggested commands for the same server."""
     kind: Kind

@@ -56,7 +56,7 @@ class Runs:
         return fetched, since_ms
 
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
-        """Return whether its job, which has one of these ids, was fetched; None: not known."""
+        """Return whether a worker fetched the scheduler's job, one of `ids`; None if unknown."""
         fetched, since_ms = self._events
         if named := [fetched[job] for job in ids if job in fetched]:
             return any(named)

@@ -141,7 +141,7 @@ def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
 
 
 def _search_again(masters: Masters, known: KnownOnNode, sample: int, seconds: float) -> NameSearch:
-    """Search one node that may have been searched before; what was covered then still counts."""
+    """Search one node, adding the queues and the coverage that earlier searches cached."""
     name_search = search_names(masters, sample=sample, seconds=seconds if known.is_new else 0)
     databases = {
         db: known.extend(masters.entry, db, names) for db, names in name_search.databases.items()
@@ -179,7 +179,7 @@ def workers(masters: Masters) -> list[WorkerConnection] | None:
 
 
 def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
-    """Return the coverage with the masters that have failed since, and names that were not read."""
+    """Return `coverage` updated with the masters that have failed, and `unread` more queues."""
     return replace(
         coverage,
         nodes=masters.count,

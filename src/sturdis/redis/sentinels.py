@@ -68,7 +68,7 @@ def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
 
 
 def place(master: Mapping[str, str]) -> tuple[str, int] | None:
-    """Return host and port in a result of `ask_master`; None: it is empty."""
+    """Return the host and port in a result of `ask_master`; None if that result is empty."""
     return (master["ip"], replies.number(master, "port")) if master else None
 
 
@@ -84,7 +84,7 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
 
     Raises:
         TargetError: No Redis answers at the address.
-        AccessError: It refuses the credentials.
+        AccessError: The server refuses the credentials.
     """
     if found.running and found.address.reaches(found.running.at.host, found.running.at.port):
         return found, found.running.at.sentinels

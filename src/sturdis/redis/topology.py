@@ -16,7 +16,7 @@ AT_ONCE = 16
 
 
 class Topology(NamedTuple):
-    """The masters of a Cluster; the fields are those of `Reached`."""
+    """A Redis Cluster's reachable masters, why each other one is unreachable, and its slot map."""
 
     reached: tuple[Address, ...]
     unreached: dict[str, str]

@@ -35,12 +35,12 @@ class VerifyRun(Struct, frozen=True):
 
     @property
     def mark(self) -> str:
-        """The prefix of all its keys, with a hash tag: they are in one slot."""
+        """The prefix of all keys of this run. Its hash tag keeps them in one slot."""
         return mark(self.uuid)
 
     @property
     def entry(self) -> str:
-        """Its value in the register."""
+        """This run's value in the `REGISTER` hash."""
         return f"{self.client} {self.began}"
 
 

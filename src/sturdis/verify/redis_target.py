@@ -387,7 +387,7 @@ class RedisTarget:
         """Restart the server, and return whether a marker survived.
 
         Raises:
-            TargetError: It does not answer before the restart.
+            TargetError: The server does not answer before the restart.
             AccessError: The server refuses the credentials.
         """
         end = functools.partial(shut_down, self._address)

@@ -1,6 +1,8 @@
 """Job statistics of a queue: in total, by job name and by scheduler.
 
 Times are Unix seconds by the server's clock, and durations are seconds.
+
+A round is one periodic run of `doctor` by `watch`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends."""
+"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 import math
 from collections.abc import Collection

@@ -1,4 +1,8 @@
-"""Delivers each round's notices through a persistent outbox, and sends the heartbeat."""
+"""Delivers each round's notices through a persistent outbox, and sends the heartbeat.
+
+A round is one periodic run of `doctor`. A notice reports an event, or that a finding has begun,
+persists or has ended. A silence is a period in which the user has suspended notifications.
+"""
 
 import threading
 from collections.abc import Callable, Collection, Sequence

@@ -1,4 +1,7 @@
-"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished."""
+"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 

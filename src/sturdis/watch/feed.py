@@ -1,4 +1,7 @@
-"""Reads the events and schedulers of one master's queues into each queue's counters."""
+"""Reads the events and schedulers of one master's queues into each queue's counters.
+
+A queue's counters are its tally. A round is one periodic run of `doctor` by `watch`.
+"""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -71,7 +74,7 @@ class Feed:
         return bool(self._channels.queues)
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close the feed's own connections."""
         with ExitStack() as stack:
             stack.push(self._channels)
             self._disconnect()

@@ -1,4 +1,7 @@
-"""Extracts the values for metrics from a round, whose full samples are too large to keep."""
+"""Extracts the values for metrics from a round, whose full samples are too large to keep.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 from collections.abc import Mapping, Sequence
 

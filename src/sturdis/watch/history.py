@@ -1,4 +1,7 @@
-"""Stores the last week's queue metrics and notices in a SQLite database of bounded size."""
+"""Stores the last week's queue metrics and notices in a SQLite database of bounded size.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence

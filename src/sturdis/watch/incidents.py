@@ -41,7 +41,7 @@ def of_notice(notice: Notice) -> str:
 
 
 def holding(findings: Iterable[Tracked]) -> set[str]:
-    """Return the incidents that must not be resolved."""
+    """Return the names of the pager incidents that still have an open finding."""
     names = set()
     for tracked in findings:
         if tracked.is_open:

@@ -1,4 +1,7 @@
-"""Reads job events continuously, picks the queues to sample, and adds history-based findings."""
+"""Reads job events continuously, picks the queues to sample, and adds history-based findings.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 import threading
 import time

@@ -1,4 +1,7 @@
-"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds."""
+"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 from collections.abc import Iterator, Mapping
 
@@ -80,7 +83,7 @@ class Patience:
         """For each hint: the next round in which it counts, and the current backoff in rounds."""
 
     def is_due(self, current: list[str], round_number: int) -> bool:
-        """Return whether the hints of a round are a reason to examine the queue."""
+        """Return whether to sample the queue: the backoff of a `current` weak sign has run out."""
         self._due = {
             hint: (due, pause)
             for hint, (due, pause) in self._due.items()

@@ -1,4 +1,8 @@
-"""The observations of one round of `watch`, and its blind spots."""
+"""The observations of one round of `watch`, and its blind spots.
+
+A round is one periodic run of `doctor`. A blind spot is something that the round could not read, or
+only sampled, so that a problem there may have been missed.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -100,7 +104,7 @@ class Round(Struct, frozen=True, dict=True):
         return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
 
     def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
-        """Return this round's blind spots that do not matter, since it detected the finding."""
+        """Return the blind spots despite which this round detected `finding`."""
         # Key sampling is the exception: the next sample has other keys, and may miss it.
         return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
 

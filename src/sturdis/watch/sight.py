@@ -1,4 +1,7 @@
-"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left."""
+"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 from collections.abc import Iterator, Mapping
 

@@ -1,4 +1,7 @@
-"""What `watch` remembers from round to round, and the folder that keeps it across restarts."""
+"""What `watch` remembers from round to round, and the folder that keeps it across restarts.
+
+A round is one periodic run of `doctor` by `watch`.
+"""
 
 import hashlib
 import os
@@ -62,7 +65,7 @@ def default_folder(target: str) -> Path:
 
 
 def name_beside_up(server: UpServer) -> str:
-    """Return what `up --watch` calls its target."""
+    """Return the name under which `up --watch` identifies its server, based on the data folder."""
     # Named by its folder, since the port may change. With sentinels, so may the master's subfolder.
     return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
 

@@ -1,6 +1,8 @@
 """Counts one queue's BullMQ events by job name and by scheduler.
 
 Times are Unix seconds by the server's clock.
+
+A round is one periodic run of `doctor` by `watch`.
 """
 
 import re
@@ -94,7 +96,7 @@ class Record(Struct, omit_defaults=True):
     last_name_failing: float = 0
     """The time of the last round in which a history-based finding covered the failures."""
     carried_ends: int = 0
-    """Jobs that ended during the last round, which may still have counted them as unfinished."""
+    """Jobs that ended while the last round ran, and that it may have counted as unfinished."""
     missed_failures: dict[str, Failing] = {}
     """Unreported failure periods from while `watch` was not running, by name or `ALL_NAMES`."""
 
@@ -444,7 +446,7 @@ class Tally:
         return activity
 
     def start_anew(self) -> None:
-        """Leave all events so far out of the figures of the next round."""
+        """Reset the per-round counters, so that the next round counts only later events."""
         self.kinds, self.is_complete, self.settled = Counter(), True, self.record.carried_ends
         self._arrived, self._removed, self._retried = [], 0, 0
         self._round, self._is_catching_up = self._round + 1, False

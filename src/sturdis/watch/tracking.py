@@ -1,4 +1,7 @@
-"""Decides when to send a finding, a reminder of it, and its resolution."""
+"""Decides when to send a finding, a reminder of it, and its resolution.
+
+A round is one periodic run of `doctor`. Its blind spots are what it could not read or only sampled.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -64,14 +67,14 @@ class Tracked(Struct, frozen=True):
     consecutive_rounds: int = field(default=0, name="held")
     """Consecutive rounds that detected it with the same urgency; 0 if the last one did not."""
     absent: int = 0
-    """The number of rounds that have ruled it out since it was last detected."""
+    """Rounds that have confirmed the finding's absence since it was last detected."""
     notified_urgency: int = field(default=0, name="told")
     """The highest `urgency` that was notified; 0 before that, and after its resolution."""
     notified_at: float = field(default=0.0, name="told_at")
     ends: int = 0
     """How often it has been resolved, as a measure of flapping."""
     seen_at: float = 0.0
-    """The end of the round that last saw it."""
+    """The end time of the last round that detected the finding."""
     is_deleted: bool = False
     """Whether its queue has lost jobs since, which ends a finding without fixing it."""
     is_cured: bool = False
@@ -92,7 +95,7 @@ class Tracked(Struct, frozen=True):
 
     @property
     def hold(self) -> int:
-        """How many rounds must rule it out before it is over."""
+        """How many rounds must confirm the finding's absence before it counts as resolved."""
         if self.ends:
             return min(LONGEST_HOLD, FLAPPING_HOLD << min(self.ends - 1, 10))
         # An outage is resolved at once, so that the restart appears in the same message.
@@ -208,7 +211,7 @@ def _mark_notified(tracked: Tracked, now: float) -> Tracked:
 
 
 def _lasting_backlog(tracked: Tracked, round_: Round) -> Diagnosis | None:
-    """Return a backlog that no longer grows, while its jobs still wait longer than is normal."""
+    """Return an updated backlog finding if growth has stopped but waits are still too long."""
     finding = tracked.finding
     queue, activity = round_.queues.get(finding.place), round_.activity.get(finding.place)
     if finding.id != BACKLOG or not (queue and activity) or activity.is_wait_normal:

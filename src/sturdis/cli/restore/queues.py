@@ -171,7 +171,7 @@ def origin_of(
 
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
-    """Yield the lines about the jobs and schedulers that do not return as they were."""
+    """Yield the plan's lines on jobs and schedulers that are skipped, or restored differently."""
     for fate, (label, description, advice) in _FATES.items():
         if number := sum(outcome.jobs[fate] for outcome in outcomes):
             ids = _ids(outcomes, [outcome.examples.get(fate, ()) for outcome in outcomes])

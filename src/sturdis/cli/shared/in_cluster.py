@@ -176,7 +176,7 @@ def _absolute(point: str) -> str:
 
 
 def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
-    """Yield the words that name the server program, the running server and the store."""
+    """Yield the arguments that `--context` implies in the pod: binary, target and store."""
     from sturdis.render import task_pod
 
     if "server" in ctx.params:

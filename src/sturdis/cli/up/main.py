@@ -201,7 +201,7 @@ def _typed_options() -> Iterator[str]:
 
 
 def _detached(output: Output, page: int | None) -> int:
-    """Start `up` in the background, and show what it runs or why it does not."""
+    """Start `up` in the background, and print its banner or the reason why it failed."""
     from sturdis.cli.up import notices as up_notices
     from sturdis.up import background
 

@@ -373,7 +373,7 @@ def jobs_held(rig: Rig) -> set[str]:
     """Return the UUIDs of all jobs in the server's memory.
 
     Raises:
-        TargetError: It does not answer.
+        TargetError: The server does not answer.
     """
     job_uuids: set[str] = set()
     with Link(rig.address) as link:

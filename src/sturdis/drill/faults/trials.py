@@ -180,7 +180,7 @@ class TrialServer:
         """Send one command and return its reply.
 
         Raises:
-            TargetError: It does not answer.
+            TargetError: The server does not answer.
         """
         with Link(self.address) as link:
             return link.call(*words)

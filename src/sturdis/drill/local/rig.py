@@ -239,7 +239,7 @@ class Rig(AbstractContextManager["Rig"]):
         """Send one command and return its reply.
 
         Raises:
-            TargetError: It does not answer.
+            TargetError: The server does not answer.
         """
         with Link(self.address) as link:
             return link.call(*command)

@@ -317,6 +317,6 @@ def is_repeat(finding: Finding) -> bool:
 
 
 def without_causes(reasons: Sequence[Unseen], facts: ServerFacts) -> list[Unseen]:
-    """Return the reasons, except those that only repeat the error reply to PING."""
+    """Drop the "could not be read" reasons that only repeat the error that PING already got."""
     error = "" if isinstance(facts.ping, Unseen) else facts.ping.text.partition(" ")[0]
     return [unseen for unseen in reasons if error not in CAUSES or error not in unseen.reason]
