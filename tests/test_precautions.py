@@ -111,8 +111,9 @@ def test_server_that_reloads_its_file_needs_no_precaution():
 @pytest.mark.pure
 def test_advice_on_logs_marks_steps_that_may_empty_the_server():
     for kind in kinds.load().values():
-        if DISRUPTIVE.search(kind.do):
-            assert "{may_empty}" in kind.do, kind.id
+        for remedy in (kind, *kind.causes):
+            if DISRUPTIVE.search(remedy.do):
+                assert "{may_empty}" in remedy.do, kind.id
 
 
 @pytest.mark.pure

@@ -8,6 +8,7 @@ import pytest
 
 from sturdis.bullmq.problems import FINDING_IDS
 from sturdis.doctor.catalog import CATALOG, REPORTED_BY_DOCTOR, Trait, ids_with
+from sturdis.doctor.logs import kinds
 from sturdis.errors import CODES
 from sturdis.verify.checks import CHECKS
 from sturdis.watch.ids import known_ids
@@ -41,7 +42,8 @@ def ids_used_in(module):
         if isinstance(node, ast.Compare) and getattr(node.left, "attr", "") == "id":
             for operand in node.comparators:
                 if isinstance(operand, ast.Constant | ast.Tuple | ast.Set):
-                    used |= strings_in(operand)
+                    is_log_kind = ast.unparse(node.left).endswith("kind.id")
+                    used |= strings_in(operand) - set(kinds.load() if is_log_kind else ())
         if is_diagnosis(node):
             used.add(node.args[0].value)
     return used

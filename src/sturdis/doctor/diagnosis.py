@@ -1,4 +1,4 @@
-"""The result of `doctor`: what is wrong now, then the standing risks, each the worst first."""
+"""The result of `doctor`: current problems, then standing risks, then errors that are over."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -26,7 +26,10 @@ FORMER_IDS: Mapping[str, tuple[str, ...]] = {
 RISKS = ids_with(Trait.RISK)
 
 OTHER = "other"
-"""The id of what could not be seen, if it has none of its own."""
+"""The id of a gap in the examination that has no id of its own."""
+
+OTHER_ERRORS = "logs.other"
+"""The id under which errors in a log that are not about Redis are listed as unseen."""
 
 
 class Diagnosis(Struct, frozen=True):
@@ -60,10 +63,14 @@ class Diagnosis(Struct, frozen=True):
     """What has the problem within its queue, such as `job digest`. To `watch`, each is news."""
     job_names: tuple[str, ...] = ()
     """The exact names of the jobs that fail; empty: they may have any name."""
+    is_over: bool = False
+    """Whether evidence shows that the problem has ended. It then ranks below all others."""
 
     @property
     def is_wrong_now(self) -> bool:
-        """Whether jobs are stopped, harmed or gone; False: it is a standing risk."""
+        """Whether jobs are stopped, harmed or gone; False for a standing risk or a past error."""
+        if self.is_over:
+            return False
         if self.now is not None:
             return self.now
         if self.severity is Severity.SERIOUS:
@@ -92,6 +99,16 @@ class Diagnosis(Struct, frozen=True):
         return FORMER_IDS.get(self.id, ())
 
 
+class LoggedError(Struct, frozen=True):
+    """The errors in a log that share a signature and are not about Redis."""
+
+    signature: str
+    count: int
+    first: str
+    """The position of the earliest, such as `line 7 of worker.log`."""
+    last: str
+
+
 class Diagnoses(Struct, frozen=True):
     """The problems of one deployment, and what could not be checked."""
 
@@ -114,6 +131,8 @@ class Diagnoses(Struct, frozen=True):
     """What to try if jobs are stuck although nothing is wrong now."""
     queues: Sequence[Queue] = ()
     """The queues that were read."""
+    other_errors: Sequence[LoggedError] = ()
+    """The most frequent errors in the logs that are not about Redis."""
 
     @property
     def is_wrong_now(self) -> bool:
@@ -143,6 +162,11 @@ class Diagnoses(Struct, frozen=True):
     @property
     def _problems(self) -> str:
         if not self.found:
+            gaps = {name for missing in self.unseen for name in missing.ids}
+            if gaps & {OTHER_ERRORS, "logs.unknown"}:
+                return "the log has errors that Sturdis cannot explain"
+            if any(name.startswith("logs.") for name in gaps):
+                return "undetermined: the log is empty, or could not be read in full"
             return (
                 "no problems found, but not everything was visible"
                 if self.unseen
@@ -156,10 +180,10 @@ class Diagnoses(Struct, frozen=True):
 
 
 def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
-    """Return the diagnoses without duplicates: what is wrong now first, then by severity."""
+    """Return distinct diagnoses: current problems, risks, then past errors, each by severity."""
 
-    def rank(diagnosis: Diagnosis) -> tuple[bool, int]:
-        return not diagnosis.is_wrong_now, RANKS.index(diagnosis.severity)
+    def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
+        return not diagnosis.is_wrong_now, diagnosis.is_over, RANKS.index(diagnosis.severity)
 
     return tuple(sorted(dict.fromkeys(found), key=rank))
 

@@ -110,8 +110,10 @@ def test_the_cause_comes_first(log, expected):
         pytest.param("GET / 200\n" * 500 + RESET, id="one reset among much else"),
     ],
 )
-def test_healthy_lines_and_errors_of_other_services_raise_nothing(log):
-    assert judged(log).exit_status == 0
+def test_does_not_blame_redis_for_other_lines(log):
+    result = judged(log)
+    assert not result.found
+    assert {gap.ids for gap in result.unseen} <= {("logs.other",)}
 
 
 def test_an_error_that_names_no_service_is_not_claimed_to_be_of_redis():
@@ -119,7 +121,7 @@ def test_an_error_that_names_no_service_is_not_claimed_to_be_of_redis():
     assert found.why.startswith("These lines name no service")
     beside_a_database = judged(f"{RESET}\nError: connect ECONNREFUSED 10.0.0.1:5432")
     assert not beside_a_database.found
-    assert "read ECONNRESET" in beside_a_database.notes[-1]
+    assert "read ECONNRESET" in beside_a_database.unseen[0].reason
 
 
 def test_the_targets_port_makes_an_error_ours():
@@ -170,10 +172,10 @@ def test_passwords_and_job_data_are_not_shown(log):
 
 def test_unknown_errors_of_redis_are_listed_and_are_no_pass():
     result = judged("ReplyError: ERR the moon is full\n" * 2 + "TypeError: x is undefined")
-    (unknown,) = result.unseen
+    unknown, _of_application = result.unseen
     assert '"err the moon is full": 2 times' in unknown.reason
     assert result.exit_status == 3
-    assert judged("TypeError: a\n  at b (/app/node_modules/bull/lib/job.js:1:1)").exit_status == 3
+    assert judged("TypeError: a\n  at b (/app/node_modules/bull/lib/job.js:1:1)").exit_status == 1
     assert judged("").exit_status == 3
 
 

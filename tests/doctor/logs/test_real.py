@@ -122,13 +122,15 @@ def test_the_log_of_a_server_that_does_not_start_says_why(tmp_path):
     damaged = failed_start("--appendonly", "yes")
     assert ids(damaged) == ["data_damaged"]
     assert judged(healthy + damaged).is_wrong_now
-    assert not judged(damaged + healthy).is_wrong_now
+    assert judged(damaged + healthy).is_wrong_now  # the times decide, not the order
+    with start_server(tmp_path / "later"):
+        assert not judged(damaged + (tmp_path / "later/server.log").read_text()).is_wrong_now
 
 
 def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
     def compared(port: int):
         log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
-        result = run.examine(log, "log", f"redis://{LOOPBACK}:{port}")
+        result = run.examine([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
         return result, {one.id: one for one in result.found}
 
     with start_server(tmp_path, "--maxmemory", "100mb") as server:
@@ -157,7 +159,9 @@ def test_a_refusal_that_the_log_and_the_server_show_is_one_finding(tmp_path):
             with pytest.raises(redis.ResponseError) as refused:
                 redis.Redis(LOOPBACK, server.port).set("a", 1)
             log = io.BufferedReader(io.BytesIO(f"ReplyError: {refused.value}".encode()))
-            found = run.examine(log, "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore)
+            found = run.examine(
+                [("log", log)], "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore
+            )
             return [(one.id, "in the log" in one.seen) for one in found.found if one.is_wrong_now]
 
         server.call("CONFIG", "SET", "min-replicas-to-write", 1)
@@ -192,3 +196,82 @@ def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
     missing = sturdis("doctor", "--logs", "AUTH private-password")
     assert missing.returncode == 2
     assert "private" not in missing.stderr
+
+
+def examined(log: str, target: str):
+    return run.examine([("log", io.BufferedReader(io.BytesIO(log.encode())))], "log", target)
+
+
+def node(code: str, *flags: str) -> str:
+    command = [tiers.program("node"), *flags, "-e", f"(async () => {{ {code}; process.exit() }})()"]
+    ended = subprocess.run(
+        command,
+        cwd=SUPPORT.parent / "bullmq",
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    return ended.stdout + ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("user", "cause"), [("private", "does not exist"), ("old", "switched off"), ("app", "is wrong")]
+)
+def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
+    with start_server(tmp_path) as server:
+        server.call_all([("ACL", "SETUSER", "old", ">a"), ("ACL", "SETUSER", "app", "on", ">b")])
+        with pytest.raises(redis.RedisError) as refused:
+            redis.Redis(LOOPBACK, server.port, username=user, password="a", retry=None).ping()
+        finding = examined(str(refused.value), f"redis://{LOOPBACK}:{server.port}").found[0]
+    assert cause in finding.why
+    assert " Or " not in finding.why
+    assert "private" not in repr(finding)
+
+
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
+    authority = Authority(tmp_path / "ca")
+    with start_tls_server(
+        tmp_path / "tls", authority, authority.certificate("s", "redis.test")
+    ) as tls:
+
+        def add_job(options: str) -> str:
+            return node(f"""
+                const queue = new (require('bull'))('a', 'rediss://{LOOPBACK}:{tls.port}',
+                    {{ redis: {{ {options} }} }});
+                queue.on('error', (error) => (console.error(error), process.exit()));
+                await queue.add({{}}).then((job) => console.log(job.id), console.error)""")
+
+        assert "Bull 3 the option `redis: { tls: {} }`" in judged(add_job("")).found[0].do
+        ca = f"require('fs').readFileSync('{authority.ca}')"
+        assert add_job(f"tls: {{ ca: {ca}, servername: 'redis.test' }}").startswith("1\n")
+
+
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):
+    with start_server(tmp_path) as server:
+        log = node(f"""
+            const {{ Queue, QueueEvents, Worker }} = require('bullmq-5');
+            const connection = {{ host: '{LOOPBACK}', port: {server.port} }};
+            const queue = new Queue('a', {{ connection }});
+            const events = new QueueEvents('a', {{ connection }});
+            await events.waitUntilReady();
+            await queue.upsertJobScheduler('s', {{ pattern: '99 * * * *' }}).catch(console.error);
+            const fail = async () => {{ throw new Error('no stock') }};
+            const worker = new Worker('a', fail, {{ connection }});
+            const failed = require('events').once(worker, 'failed');
+            await (await queue.add('a', {{}})).waitUntilFinished(events).catch(console.error);
+            console.error((await failed)[1]);
+            const bull = new (require('bull'))('b', {{ redis: connection }});
+            bull.process(fail);
+            const job = await bull.add({{}});
+            await job.finished().catch(console.error);
+            await job.finished().catch(console.error)""")
+    result = judged(log)
+    assert [(error.signature, error.count) for error in result.other_errors] == [
+        ("Error: no stock", 4)
+    ], log
+    assert [finding.id for finding in result.found] == ["logs.thrown"]

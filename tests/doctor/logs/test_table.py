@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from sturdis import providers, servers
-from sturdis.doctor.logs import confirm, findings, kinds
+from sturdis.doctor.logs import clients, confirm, evidence, findings, kinds, timeline
 from sturdis.doctor.logs.scan import scan
 from sturdis.verify.checks.server_errors import REFUSALS
 from tests.documents import ROOT
@@ -23,7 +23,7 @@ VALUES = {
 
 def sample(message: kinds.Message) -> bytes:
     line = re.sub(r"\{[a-z]*\}", lambda field: VALUES[field[0]], message.text)
-    return f"failed: {line}\n    at Job.asJSON (/bull/ioredis/x.js:1:1)\n".encode()
+    return f"failed: {line}\n    at Job.asJSON (/bullmq/ioredis/x.js:1:1)\n".encode()
 
 
 def test_each_message_is_found_as_its_kind():
@@ -42,7 +42,8 @@ def test_each_problem_has_a_cause_and_a_cure():
 
 def test_kinds_name_only_kinds():
     table = kinds.load()
-    named = {*kinds.CONNECTION, *confirm.COMPARISONS}
+    named = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
+    named |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
     for kind in table.values():
         named |= {*kind.follows, *kind.echoes, *kind.only_with, kind.narrows}
     assert named - table.keys() == {"", "connection"}
@@ -89,3 +90,26 @@ def test_the_manual_lists_every_kind():
     documented = re.findall(r"`logs\.([a-z0-9_]+)`", (ROOT / "docs/logs.md").read_text())
     problems = {kind.id for kind in kinds.load().values() if kind.severity}
     assert set(documented) == problems
+
+
+def test_causes_name_only_declared_facts_and_options():
+    table = kinds.load()
+    causes = [cause for kind in table.values() for cause in kind.causes]
+    facts = {name for cause in causes for name in (*cause.shown_by, *cause.ruled_out_by)}
+    assert facts - {f"logs.{name}" for name in table} == evidence.FACTS.keys()
+    used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
+    assert used == clients.options().keys()
+    for option in clients.options().values():
+        assert {*option.code, *option.environment} <= {*clients.FALLBACKS, "node", "any"}
+
+
+@pytest.mark.parametrize("client", ["n8n", "node-redis", "glide", "bun", "python"])
+def test_other_clients_get_no_options_of_ioredis(client):
+    of_ioredis = re.compile(
+        r"maxRetriesPerRequest|reconnectOnError|keepAlive|family|commandTimeout|retryStrategy"
+        r"|enableReadyCheck|Redis\.Cluster|new Redis\(|sentinelTLS|lazyConnect|ioredis"
+    )
+    only_with_ioredis = {"retries_option", "bull_client", "no_ioredis"}
+    for kind in kinds.load().values():
+        if kind.id not in only_with_ioredis:
+            assert not of_ioredis.search(clients.advice([*kind.causes, kind], client)), kind.id

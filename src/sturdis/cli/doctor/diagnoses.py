@@ -3,12 +3,14 @@
 import time
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import asdict
+
 from sturdis.bullmq.problems import Kind
 from sturdis.cli.shared import findings
 from sturdis.cli.shared.findings import Entry
 from sturdis.cli.shared.ignore import Subject
 from sturdis.cli.shared.output import Output
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ids_of
+from sturdis.doctor.diagnosis import OTHER_ERRORS, Diagnoses, Diagnosis, ids_of
 from sturdis.doctor.judge.expected import split_hint
 from sturdis.facts import Unseen
 from sturdis.ignore import UNSEEN, unseen_ids
@@ -47,6 +49,7 @@ def values(found: Diagnoses) -> dict[str, object]:
         "unseen_ids": _unseen_ids(found.unseen),
         "accepted": [finding_values(one) for one in found.accepted],
         "accepted_unseen": [missing.reason for missing in found.accepted_unseen],
+        "other_errors": [asdict(error) for error in found.other_errors],
         "notes": list(found.notes),
         "next": [] if found.is_wrong_now else list(found.next_steps),
         "coverage": None if found.coverage is None else found.coverage.values(),
@@ -60,6 +63,7 @@ def finding_values(one: Diagnosis) -> dict[str, object]:
         "former_ids": list(one.former_ids),
         "severity": one.severity.value,
         "wrong_now": one.is_wrong_now,
+        "over": one.is_over,
         "what": one.what,
         "seen": one.seen,
         "why": one.why,
@@ -80,21 +84,35 @@ def text(found: Diagnoses, *, verbose: bool) -> str:
     notes = [f"note: {note}" for note in found.notes]
     # If nothing is wrong now, a note may be the answer, so standing risks must not bury it.
     ends_with_notes = bool(notes and in_full) and not found.is_wrong_now
+    leads = [gap for gap in found.unseen if OTHER_ERRORS in gap.ids and not found.is_wrong_now]
     aside: list[Entry | str] = [
         *(Entry("pass", one.check, one.promise, one.seen) for one in found.passed if verbose),
         *(_accepted(found) if verbose else ()),
         *(() if ends_with_notes else notes),
-        *(f"unseen: {one.reason} [{', '.join(_unseen_ids([one]))}]" for one in found.unseen),
+        *(_unseen(missing) for missing in found.unseen if missing not in leads),
         *(_line(same[0].severity.value, same) for same in reversed(_grouped(risks))),
     ]
     problems = [entry for same in _grouped(in_full) for entry in _entries(same)]
     summary = _summary(found, hides=not verbose and bool(found.passed or risks or found.accepted))
-    report = findings.report(found.target, summary, aside, reversed(problems))
+    report = findings.report(
+        found.target, summary, aside, [*reversed(problems), *map(_log_errors, leads)]
+    )
     if ends_with_notes:
         report += f"\n\n{findings.remarks(notes)}"
     if found.is_wrong_now or not found.next_steps:
         return report
     return f"{report}\n\n{findings.steps(_no_cause(found), found.next_steps)}"
+
+
+def _unseen(missing: Unseen) -> Entry | str:
+    if OTHER_ERRORS in missing.ids:
+        return _log_errors(missing)
+    return f"unseen: {missing.reason} [{', '.join(_unseen_ids([missing]))}]"
+
+
+def _log_errors(missing: Unseen) -> Entry:
+    heading, _break, errors = missing.reason.partition("\n")
+    return Entry("unknown", UNSEEN + OTHER_ERRORS, heading, errors)
 
 
 def _summary(found: Diagnoses, *, hides: bool) -> str:
@@ -112,6 +130,8 @@ def _no_cause(found: Diagnoses) -> str:
     unless = ", unless a note above does" if found.notes else ""
     if any(one.kind == Kind.REMNANT.value for one in found.found):
         unless = ", unless you add jobs with an id that keys.leaked names"
+    if any(OTHER_ERRORS in missing.ids for missing in found.unseen):
+        unless = ", unless the errors above do"
     return f"Nothing that was seen explains stuck jobs{unless}. If yours are stuck:"
 
 

@@ -1,7 +1,8 @@
 """`sturdis doctor --logs`: the errors in the log of an application or a server."""
 
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +13,7 @@ from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
-from sturdis.units import printable
+from sturdis.units import listed, printable
 
 if TYPE_CHECKING:
     from sturdis.spec import Spec
@@ -25,7 +26,7 @@ def examine(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
-    path: str,
+    paths: Sequence[str],
     store: str | None,
     ignore: Sequence[str],
     *,
@@ -37,28 +38,57 @@ def examine(
     from sturdis.doctor.logs import run
 
     rules = with_spec(output, ignore, spec)
-    is_piped = path == STANDARD_INPUT
-    name = "the log on standard input" if is_piped else f"the log {printable(path)}"
+    paths = list(dict.fromkeys(paths))
+    title = f"the log{'s' if paths[1:] else ''} {listed([_name(path) for path in paths], 3)}"
+    if paths == [STANDARD_INPUT]:
+        title = "the log on standard input"
     doing = "reading the log to its end"
-    if is_piped and is_terminal(sys.stdin):
+    if STANDARD_INPUT in paths and is_terminal(sys.stdin):
         output.aside("paste the log, then press Enter and Ctrl-D")
         doing = ""
-    with _opened(path) as log, shown_meanwhile(doing):
-        found = run.examine(log, name, request, spec, store=store, ignore=rules, expect=expect)
-    warn_of_unused(output, ignore, diagnoses.subjects(found))
-    warn_of_misspelled(output, expect, found)
-    diagnoses.show(output, found, verbose=verbose)
-    return found.exit_status
+    with shown_meanwhile(doing):
+        result = run.examine(
+            _each_opened(paths), title, request, spec, store=store, ignore=rules, expect=expect
+        )
+    warn_of_unused(output, ignore, diagnoses.subjects(result))
+    warn_of_misspelled(output, expect, result)
+    diagnoses.show(output, result, verbose=verbose)
+    return result.exit_status
 
 
-def _opened(path: str) -> BufferedReader:
+def refuse_file_as_target(target: str | None) -> None:
+    """Refuse `--logs a.log b.log`, in which the second file would be taken for a host.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if target and "." in target and os.path.isfile(target):  # noqa: PTH113  Path raises on a long URL
+        raise UsageError(
+            "usage",
+            f"{printable(target)} is a file, not a server",
+            why="each log needs its own --logs",
+            do=f"{sturdis()} doctor --logs FILE --logs FILE",
+        )
+
+
+def _name(path: str) -> str:
+    return "standard input" if path == STANDARD_INPUT else printable(path)
+
+
+def _each_opened(paths: Sequence[str]) -> Iterator[tuple[str, BufferedReader]]:
+    for number, path in enumerate(paths, 1):
+        with _opened(path, f"file {number}" if paths[1:] else "the file") as file:
+            yield _name(path), file
+
+
+def _opened(path: str, label: str) -> BufferedReader:
     try:
         return open(0, "rb", closefd=False) if path == STANDARD_INPUT else Path(path).open("rb")
     except OSError as error:
-        # What was typed is not repeated: it may be a line of the log, with a password.
+        # The path is not printed: it may be a pasted log line with a password.
         raise UsageError(
             "usage",
-            "the file after --logs cannot be read",
+            f"{label} after --logs cannot be read",
             why=error.strerror or "it cannot be opened",
             do=f"name a file, or pipe the log in: docker compose logs | {sturdis()} doctor --logs "
             "-",

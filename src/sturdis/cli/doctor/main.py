@@ -42,7 +42,9 @@ if TYPE_CHECKING:
 
 @click.command(cls=TargetCommand)
 @spec_option("that of the running up")
-@click.option("--logs", metavar="FILE", help="Explain the errors in a log; - is standard input.")
+@click.option(
+    "--logs", metavar="FILE", multiple=True, help="Explain a log's errors; repeatable; - is stdin."
+)
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
@@ -106,7 +108,7 @@ def command(
     archive: str | None = None,
     copies: Path | None = None,
     ignore: tuple[str, ...] = (),
-    logs: str | None = None,
+    logs: tuple[str, ...] = (),
     html: str | None = None,
     expect: tuple[str, ...] = (),
 ) -> int:
@@ -160,7 +162,7 @@ def _examine(
     ignore: tuple[str, ...],
     expect: tuple[str, ...],
     *,
-    logs: str | None,
+    logs: tuple[str, ...],
     html: str | None,
     verbose: bool,
 ) -> int:
@@ -168,7 +170,7 @@ def _examine(
 
     if data is None:
         request = dotenv.with_fallback(output, request, needs_server=not logs)
-    if logs is not None:
+    if logs:
         return doctor_logs.examine(
             output, request, spec, logs, archive, ignore, verbose=verbose, expect=expect
         )
@@ -208,7 +210,7 @@ class DoctorOptions:
     frees: bool
     promote: str | None = None
     copies: Path | None = None
-    logs: str | None = None
+    logs: tuple[str, ...] = ()
 
     def refuse_both(self, *, html: bool = False) -> None:
         """Refuse options that do not go together.
@@ -225,7 +227,7 @@ class DoctorOptions:
             "--free-memory": self.frees,
             "--copies": self.copies is not None,
             "--data": self.data is not None,
-            "--logs": self.logs is not None,
+            "--logs": bool(self.logs),
             "--html": html and self.data is None,
         }
         named = [option for option, is_given in given.items() if is_given]
@@ -241,8 +243,11 @@ class DoctorOptions:
         """Return the folder that is looked at in place of a target; None: there is none.
 
         Raises:
-            UsageError: `usage`: both are named, or it is no folder.
+            UsageError: `usage`: a target is named too, the folder is missing, or a log was given
+                as the target.
         """
+        if self.logs:
+            doctor_logs.refuse_file_as_target(target)
         if self.data is None:
             return None
         if target is not None or where.context is not None:

@@ -1,4 +1,4 @@
-"""Compares the errors of a log with the server as it is now, to confirm or rule out causes."""
+"""Checks whether the server still has the condition that an error in a log reports."""
 
 from collections.abc import Callable, Mapping
 
@@ -6,82 +6,87 @@ from msgspec import Struct
 
 from sturdis import replies
 from sturdis.commands import Commands
-from sturdis.precautions import RESTORE_FIRST
+from sturdis.doctor.logs.lines import Tally
 from sturdis.providers import Provider
 from sturdis.units import human_bytes, lasting
 
+RESTART_SECONDS = 60
+"""Maximum time between the last error and a server's start for the two to be related."""
+
 
 class ServerNow(Struct, frozen=True):
-    """A server that has accepted our login."""
+    """The current state of a server that has accepted our login."""
 
     info: Mapping[str, str]
-    """The fields of INFO; empty: it is refused."""
+    """The fields of INFO; empty if it is refused."""
     commands: Commands
+    now: float
+    """When the state was read, in seconds since the epoch."""
+    port: int = 0
     has_tls: bool = False
     has_password: bool = False
-    idle_timeout: int | None = None
-    """Its setting `timeout`, in seconds; None: not visible."""
+    settings: Mapping[str, str] = {}
+    """`timeout`, `bind` and `port`; empty if CONFIG is refused."""
     provider: Provider | None = None
+    worker_ages: tuple[int, ...] | None = None
+    """Seconds since each worker connected; None if the connections could not be listed."""
+    clients: frozenset[str] = frozenset()
+    """The Redis clients that the workers use, if they report them."""
+    failed_logins: Mapping[str, float] = {}
+    """Seconds since the last failed login, by its reason, such as `unknown_user`."""
+    has_stopped_workers: bool = False
+    """Whether doctor found workers missing or refused, so that the connected ones prove nothing."""
+
+    @property
+    def uptime(self) -> int | None:
+        """Seconds since the server started; None if INFO does not say."""
+        seconds = self.info.get("uptime_in_seconds", "")
+        return int(seconds) if seconds.isdecimal() else None
+
+    def started_during(self, tally: Tally) -> bool:
+        """Return whether an error began before the server's start, and ended at about that time."""
+        first, last = tally.first.time, tally.last.time
+        if self.uptime is None or not (first and first.epoch and last and last.epoch):
+            return False
+        start = self.now - self.uptime
+        return first.epoch <= start + 1 and abs(last.epoch - start) <= RESTART_SECONDS
 
 
 class Comparison(Struct, frozen=True):
-    """What the server adds to a finding; an empty `why` or `do` leaves that of the table."""
+    """The server's evidence for a finding."""
 
     seen: str
-    why: str = ""
     do: str = ""
+    """Advice that replaces the table's; empty keeps that."""
     is_over: bool = False
-    """Whether the server no longer has the cause."""
+    """Whether the server no longer has the condition."""
 
 
 FULL = 0.9
-"""Share of a limit from which it counts as reached; use varies from one moment to the next."""
-
-RECONNECT = "`reconnectOnError: (error) => error.message.includes('READONLY') ? 2 : false`"
-
-
-def _readonly(server: ServerNow) -> Comparison | None:
-    role = server.info.get("role")
-    if role == "master":
-        return Comparison(
-            "the target is a master",
-            "So the client is connected to another server: its connection stayed on the former "
-            "master after a failover, or its address leads to a replica. If the errors have "
-            "ended, the target itself may have been a replica then.",
-            f"{RESTORE_FIRST}\n"
-            "give the workers and producers the target's address, and restart them. So that they "
-            f"follow the next failover, add to the connection: {RECONNECT}",
-        )
-    if role is None:
-        return None
-    return Comparison(
-        "the target is a replica",
-        "A replica refuses writes. If you did not make it one, an intruder did.",
-        f"{server.commands.redis('info', 'replication')}    names its master. Give the clients "
-        f"that address, or the primary endpoint, and add to the connection: {RECONNECT}. If the "
-        "master is not yours, close the port and set a password",
-    )
+"""Share of a limit at which it counts as reached, since usage varies from moment to moment."""
 
 
 def _limit(used: int, limit: int, shown: Callable[[int], str], name: str) -> Comparison | None:
     if not limit:
         return None
-    seen = f"the target uses {shown(used)} of its {name} of {shown(limit)}"
+    evidence = f"the target uses {shown(used)} of its {name} of {shown(limit)}"
     if used >= FULL * limit:
-        return Comparison(seen)
-    return Comparison(f"{seen}: that was earlier, or on another server", is_over=True)
+        return Comparison(evidence)
+    return Comparison(f"{evidence}: that was earlier, or on another server", is_over=True)
 
 
 def _memory(server: ServerNow) -> Comparison | None:
     if server.info.get("maxmemory") == "0":
-        seen = "the target has no maxmemory: that was earlier, or on another server"
-        return Comparison(seen, is_over=True)
+        evidence = "the target has no maxmemory: that was earlier, or on another server"
+        return Comparison(evidence, is_over=True)
     limit = replies.number(server.info, "maxmemory")
     return _limit(replies.counted_memory(server.info), limit, human_bytes, "maxmemory")
 
 
 def _clients(server: ServerNow) -> Comparison | None:
-    used, limit = (replies.number(server.info, one) for one in ("connected_clients", "maxclients"))
+    used, limit = (
+        replies.number(server.info, name) for name in ("connected_clients", "maxclients")
+    )
     return _limit(used, limit, str, "maxclients")
 
 
@@ -90,53 +95,32 @@ def _saving(server: ServerNow) -> Comparison | None:
     states = {server.info.get(name) for name in names}
     if "err" in states:
         return Comparison("the target still cannot save")
-    seen = "the target reports no failed save: that was earlier, or on another server"
-    return Comparison(seen, is_over=True) if "ok" in states else None
+    evidence = "the target reports no failed save: that was earlier, or on another server"
+    return Comparison(evidence, is_over=True) if "ok" in states else None
 
 
 def _eviction(server: ServerNow) -> Comparison | None:
     policy = server.info.get("maxmemory_policy")
     if policy == "noeviction":
-        seen = "the target has noeviction: it was changed since, or the client uses another server"
-        return Comparison(seen, is_over=True)
+        evidence = (
+            "the target has noeviction: it was changed since, or the client uses another server"
+        )
+        return Comparison(evidence, is_over=True)
     if policy is None:
         return None
     evicted = replies.number(server.info, "evicted_keys")
-    seen = f"the target has {policy}, and has evicted {evicted:,} keys"
-    return Comparison(seen, do=server.provider.no_eviction if server.provider else "")
-
-
-def _locks(server: ServerNow) -> Comparison | None:
-    if "evicted_keys" not in server.info:
-        return None
-    if evicted := replies.number(server.info, "evicted_keys"):
-        return Comparison(f"the target has evicted {evicted:,} keys, which may have been these")
-    return Comparison(f"the target has evicted no key; {_uptime(server)}")
+    evidence = f"the target has {policy}, and has evicted {evicted:,} keys"
+    return Comparison(evidence, do=server.provider.no_eviction if server.provider else "")
 
 
 def _uptime(server: ServerNow) -> str:
-    if "uptime_in_seconds" not in server.info:
+    if server.uptime is None:
         return "its last start is not known"
-    return f"it started {lasting(replies.number(server.info, 'uptime_in_seconds'))} ago"
+    return f"it started {lasting(server.uptime)} ago"
 
 
 def _answers(server: ServerNow) -> Comparison:
-    tls = "with" if server.has_tls else "without"
-    return Comparison(
-        f"the target answers from here, {tls} TLS, and {_uptime(server)}; if the errors go on, "
-        "the client's address, options or network differ"
-    )
-
-
-def _reset(server: ServerNow) -> Comparison:
-    seen = _answers(server).seen
-    if server.idle_timeout:
-        return Comparison(
-            f"{seen}. It closes connections that are idle for {server.idle_timeout} s"
-        )
-    if server.idle_timeout == 0:
-        return Comparison(f"{seen}. It does not close idle connections itself (timeout 0)")
-    return Comparison(seen)
+    return Comparison(f"the target answers from here, and {_uptime(server)}")
 
 
 def _login(server: ServerNow) -> Comparison:
@@ -163,18 +147,16 @@ def _version(server: ServerNow) -> Comparison | None:
 
 
 COMPARISONS: Mapping[str, Callable[[ServerNow], Comparison | None]] = {
-    "readonly": _readonly,
     "oom": _memory,
     "max_clients": _clients,
     "eviction": _eviction,
-    "reset": _reset,
+    "reset": _answers,
     "loading": _started,
     **dict.fromkeys(("snapshot_failed", "aof_failed", "disk_full", "save_failed"), _saving),
-    **dict.fromkeys(("lock_lost", "stalled", "job_missing"), _locks),
     **dict.fromkeys(("refused", "loopback", "unknown_host", "ipv6", "unreachable"), _answers),
     **dict.fromkeys(("gave_up", "tls_mismatch", "not_redis"), _answers),
     **dict.fromkeys(("no_password", "wrong_password"), _login),
     **dict.fromkeys(("crossslot", "moved"), _clustered),
     **dict.fromkeys(("old_server", "aging_server", "command_missing"), _version),
 }
-"""By the id of a kind."""
+"""The comparison for each kind, by its id. It returns None if the server shows nothing useful."""

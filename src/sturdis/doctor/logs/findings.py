@@ -1,4 +1,4 @@
-"""Turns what a log holds into diagnoses: one for each kind, causes before their symptoms."""
+"""Turns the errors in logs into diagnoses: one for each kind, causes before their symptoms."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,22 +7,25 @@ from msgspec.structs import replace
 
 from sturdis import precautions, providers
 from sturdis.commands import PLAIN, Commands
-from sturdis.doctor.diagnosis import RANKS, Diagnoses, Diagnosis, ranked
-from sturdis.doctor.judge import refusals
-from sturdis.doctor.logs import kinds
+from sturdis.doctor.diagnosis import OTHER_ERRORS, RANKS, Diagnoses, Diagnosis, LoggedError, ranked
+from sturdis.doctor.logs import clients, evidence, kinds, owners, timeline
 from sturdis.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.doctor.logs.kinds import CONNECTION, Kind
-from sturdis.doctor.logs.scan import Scan, Tally
+from sturdis.doctor.logs.lines import Tally
+from sturdis.doctor.logs.scan import Scan
 from sturdis.facts import Unseen
 from sturdis.invocation import sturdis
 from sturdis.report import Severity
+from sturdis.units import lasting, listed
 from sturdis.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 
 EXCERPT_LINES = 100
-"""A log with an error in each so many lines is about that error, as a pasted excerpt is."""
+"""A log with an error at least once in this many lines is taken for an excerpt about it."""
+
+MAX_SIGNATURES_SHOWN = 5
 
 EARLIER = "earlier, "
-"""Begins the title of a problem whose cause is gone."""
+"""The prefix of the headline of an error that is over."""
 
 ANY_SERVER = Commands(address="ADDRESS")
 """Without a target, an export might save the jobs of another server than that of the log."""
@@ -47,83 +50,85 @@ ON_SERVER: Mapping[str, tuple[str, ...]] = {
     "save_failed": ("persistence.snapshots", "ping MISCONF:"),
     "slow_disk": ("persistence.fsync", "disk.slow"),
     "snapshot_failed": ("persistence.snapshots",),
+    "wrong_password": ("clients.denied WRONGPASS:",),
 }
-"""By kind, the findings of the server that are the same problem: an id, or `ping` and the first
-word of its evidence. So is any finding that has the same title."""
+"""For each kind, the server's findings that report the same problem. Each is an id, optionally
+followed by the first word of its evidence. Findings with the same headline match too."""
 
 _CURED_IN_CLIENTS_TOO = ("max_clients", "readonly")
 
 
-def judge(name: str, found: Scan, server: ServerNow | None = None) -> Diagnoses:
-    """Return the problems that a log shows, compared with the server if there is one."""
+def judge(
+    name: str, scan: Scan, server: ServerNow | None = None, now: float | None = None
+) -> Diagnoses:
+    """Return the problems in logs, compared with the server and the current time if given."""
     table = kinds.load()
-    assumed = {id_: tally for id_, tally in found.unowned.items() if _is_likely_ours(tally, found)}
-    present = found.certain | assumed
-    comparisons = {
-        id_: _compare(table[id_], tally, found, server) for id_, tally in present.items()
-    }
+    assumed = {id_: tally for id_, tally in scan.unowned.items() if _is_likely_ours(tally, scan)}
+    present = scan.certain | assumed
+    comparisons = {id_: _compare(table[id_], tally, scan, server) for id_, tally in present.items()}
     current = [id_ for id_ in table if id_ in present and not comparisons[id_].is_over]
-    reported = [one for one in table.values() if one.id in present and _is_reported(one, present)]
-    reported.sort(key=lambda kind: bool(_causes(kind, current)))
-    commands = server.commands if server else PLAIN
-    diagnoses = [
-        _diagnosis(
-            kind, present[kind.id], comparisons[kind.id], _causes(kind, current), commands,
-            is_assumed=kind.id in assumed,
-        )
-        for kind in reported
-        if kind.severity
-    ]  # fmt: skip
-    notes = [f"lines read: {found.lines:,}"]
-    notes += [kind.what for kind in reported if kind.what and not kind.severity]
-    if found.has_others and not diagnoses:
-        notes.append("errors of the network that seem to be of other services were left out")
-    for id_, tally in found.unowned.items():
-        if id_ not in assumed:
-            notes.append(f"not counted, as the log names no service: {_evidence(tally)}")
-    return Diagnoses(name, ranked(diagnoses), tuple(_unseen(found)), tuple(notes))
+    diagnoses, notes = [], [f"lines read: {scan.lines:,}"]
+    for kind in sorted(table.values(), key=lambda kind: bool(_causes(kind, current))):
+        # An error that is over neither explains nor hides one that goes on.
+        others = current if kind.id in current else [id_ for id_ in present if id_ not in current]
+        if kind.id not in present or not _is_reported(kind, others, present):
+            continue
+        if kind.severity:
+            tally = present[kind.id]
+            diagnosis = _diagnosis(kind, tally, comparisons[kind.id], others, scan, server=server)
+            diagnoses.append(_with_age(diagnosis, tally, now))
+        elif kind.what:
+            notes.append(kind.what)
+    unseen = [*_unread(scan), *_unexplained(scan, assumed)]
+    errors = [_logged_error(*group) for group in _most_frequent(scan.of_application)]
+    return Diagnoses(name, ranked(diagnoses), tuple(unseen), tuple(notes), other_errors=errors)
 
 
 def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
-    """Return both, each problem once: as the server shows it, with the evidence of the log."""
-    found, rest, renamed = [*of_server], [], {}
-    for one in of_log:
-        kind = one.id.removeprefix("logs.")
-        at = next((at for at, other in enumerate(found) if _is_same(kind, one, other)), None)
-        if at is None:
-            rest.append(one)
+    """Return all findings. A problem in both lists keeps the server's id, with both evidences."""
+    combined, only_logged, renamed = [*of_server], [], {}
+    for logged in of_log:
+        kind = logged.id.removeprefix("logs.")
+        same = next((other for other in combined if _is_same(kind, logged, other)), None)
+        if same is None:
+            only_logged.append(logged)
             continue
-        same = found[at]
-        renamed[f"{one.id};"] = f"{same.id};"
-        found[at] = replace(
+        renamed[f"{logged.id};"] = f"{same.id};"
+        why, do = same.why, same.do
+        if kind in _CURED_IN_CLIENTS_TOO:
+            do = f"{same.do}\n{logged.do}"
+        elif kind == "wrong_password":  # only the log shows which client is refused
+            why, do = logged.why, logged.do
+        combined[combined.index(same)] = replace(
             same,
-            severity=min(same.severity, one.severity, key=RANKS.index),
-            seen=f"{same.seen}\nin the log: {one.seen.splitlines()[0]}",
-            do=f"{same.do}\n{one.do}" if kind in _CURED_IN_CLIENTS_TOO else same.do,
-            since=same.since or one.since,
+            severity=min(same.severity, logged.severity, key=RANKS.index),
+            seen=f"{same.seen}\nin the log: {logged.seen.splitlines()[0]}",
+            why=why,
+            do=do,
+            since=same.since or logged.since,
         )
     for old, new in renamed.items():  # "It may follow from …;"
-        rest = [replace(one, why=one.why.replace(old, new)) for one in rest]
-    return ranked((*rest, *found))
+        only_logged = [replace(logged, why=logged.why.replace(old, new)) for logged in only_logged]
+    return ranked((*only_logged, *combined))
 
 
 def _is_same(kind: str, of_log: Diagnosis, of_server: Diagnosis) -> bool:
     names = {of_server.id, f"{of_server.id} {of_server.seen.partition(' ')[0]}"}
-    is_current = not of_log.what.startswith(EARLIER)
+    is_current = not of_log.is_over
     return of_log.what == of_server.what or (
         is_current and bool(names & {*ON_SERVER.get(kind, ())})
     )
 
 
-def _is_likely_ours(tally: Tally, found: Scan) -> bool:
-    """BullMQ prints errors of the network without a word of Redis, but so does every library."""
-    if _CLIENT_TROUBLE & found.certain.keys():
+def _is_likely_ours(tally: Tally, scan: Scan) -> bool:
+    """Return whether a network error that names no service is probably about Redis."""
+    if _CLIENT_TROUBLE & scan.certain.keys():
         return True
-    return not found.has_others and tally.count * EXCERPT_LINES >= found.lines
+    return not scan.has_others and tally.count * EXCERPT_LINES >= scan.lines
 
 
-def _is_reported(kind: Kind, present: Mapping[str, Tally]) -> bool:
-    if _expanded(kind.echoes) & present.keys():
+def _is_reported(kind: Kind, others: list[str], present: Mapping[str, Tally]) -> bool:
+    if _expanded(kind.echoes).intersection(others):
         return False
     return not kind.only_with or any(other in present for other in kind.only_with)
 
@@ -136,53 +141,93 @@ def _expanded(ids: Sequence[str]) -> set[str]:
     return {*ids, *(CONNECTION if "connection" in ids else ())}
 
 
-def _compare(kind: Kind, tally: Tally, found: Scan, server: ServerNow | None) -> Comparison:
-    ready = found.certain.get("ready")
-    if kind.at_start and ready and ready.last.number > tally.last.number:
-        return Comparison(
-            f"a server started after that, in line {ready.last.number:,}", is_over=True
-        )
+def _compare(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None) -> Comparison:
     compare = COMPARISONS.get(kind.id)
-    return (compare(server) if compare and server else None) or Comparison("")
+    comparison = compare(server) if compare and server else None
+    is_confirmed = comparison and not comparison.is_over and kind.id in ON_SERVER
+    if not is_confirmed and (proof := timeline.proof_of_end(kind, tally, scan, server)):
+        return Comparison(proof, is_over=True)
+    if server and comparison and comparison.is_over and kind.id not in ("loading", "eviction"):
+        time = tally.last.time
+        if time and time.epoch and server.now - time.epoch < timeline.RETRY_SECONDS:
+            return replace(comparison, is_over=False)  # usage may swing around its limit
+    return comparison or Comparison("")
 
 
 def _diagnosis(
     kind: Kind,
     tally: Tally,
     comparison: Comparison,
-    causes: list[str],
-    commands: Commands,
+    others: list[str],
+    scan: Scan,
     *,
-    is_assumed: bool,
+    server: ServerNow | None,
 ) -> Diagnosis:
+    """Return the finding for one kind; `others` are the kinds that may have caused it."""
+    commands = server.commands if server else PLAIN
+    facts = evidence.facts(tally, server, is_over=comparison.is_over)
+    causes, deciding = evidence.likely_causes(kind, facts | {f"logs.{id_}" for id_ in others})
     refusal = _REFUSALS.get(kind.refusal)
     what = kind.what or (refusal.what if refusal else "")
-    do = _filled(kind.do, commands) or (refusal.do(commands) if refusal else "")
-    why = comparison.why or kind.why
-    if causes:
-        why = f"It may follow from logs.{causes[0]}; cure that first. Otherwise: {why}"
+    if refusal and not kind.do:
+        do = refusal.do(commands)
+    else:
+        do = _filled(clients.advice([*causes, kind], _client(tally, scan, server)), commands)
+    do = precautions.saving_first(comparison.do or do, commands if server else ANY_SERVER)
+    alternatives = ". Or ".join(cause.why for cause in causes)
+    why = (
+        f"{alternatives[:1].upper()}{alternatives[1:]}. {kind.why}".strip() if causes else kind.why
+    )
+    earlier_kinds, is_assumed = _causes(kind, others), kind.id not in scan.certain
+    if earlier_kinds:
+        why = f"It may follow from logs.{earlier_kinds[0]}; cure that first. Otherwise: {why}"
     if is_assumed:
         why = f"These lines name no service. If they are about Redis: {why}"
     severity = kind.severity or Severity.MINOR
-    if severity is Severity.CRITICAL and (causes or is_assumed or comparison.is_over):
+    if comparison.is_over:
+        severity, what, do = Severity.MINOR, EARLIER + what, f"if it happens again:\n{do}"
+    elif severity is Severity.CRITICAL and (earlier_kinds or is_assumed):
         severity = Severity.SERIOUS
-    times = [time.epoch for time in (tally.first.time, tally.last.time) if time and time.epoch]
+    quotes = [_quoted(tally, scan)] if tally.examples else []
+    if kind.id == "thrown":
+        quotes += _signature_lines(scan.of_bullmq, scan)
+    first_time = tally.first.time
     return Diagnosis(
         f"logs.{kind.id}",
         severity,
-        EARLIER + what if comparison.is_over else what,
-        "\n".join(filter(None, (_evidence(tally), comparison.seen))),
+        what,
+        "\n".join(filter(None, (*quotes, comparison.seen, "; ".join(deciding)))),
         why,
-        precautions.saving_first(
-            comparison.do or do, ANY_SERVER if commands is PLAIN else commands
-        ),
-        since=min(times, default=None),
-        now=False if kind.is_risk or comparison.is_over else None,
+        do,
+        since=first_time.epoch if first_time else None,
+        now=False if kind.is_risk else None,
+        is_over=comparison.is_over,
     )
 
 
+def _with_age(diagnosis: Diagnosis, tally: Tally, now: float | None) -> Diagnosis:
+    age = None if now is None else timeline.least_age(tally.last, now)
+    if age is None or age < timeline.QUIET_SECONDS:
+        return diagnosis
+    doubt = "; nothing shows whether it is over" if diagnosis.is_wrong_now else ""
+    return replace(
+        diagnosis, seen=f"{diagnosis.seen}\nlast logged at least {lasting(age)} ago{doubt}"
+    )
+
+
+def _client(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
+    """Return the client that logged an error: by the error, else its process, else the workers."""
+    line = tally.last
+    of_error = clients.named_in(owners.record(line.before + line.after, line.following))
+    for message, _value in tally.examples:
+        if message.origin == "messages":
+            of_error |= clients.named_in(f"{message.source.split()[0]}/".encode())
+    of_workers = set(server.clients) if server else set()
+    return clients.choose(of_error, scan.clients.get(line.process, set()), of_workers)
+
+
 def _filled(do: str, commands: Commands) -> str:
-    """Return a cure with its commands; other braces, as in JavaScript, stay."""
+    """Replace the placeholders in advice. Other braces, as in JavaScript, stay."""
     advice = {
         "acl_log": commands.redis("acl", "log"),
         "bgsave": commands.redis("bgsave"),
@@ -190,7 +235,9 @@ def _filled(do: str, commands: Commands) -> str:
         "clean": commands.sturdis("queues clean"),
         "doctor": commands.sturdis("doctor"),
         "free_memory": commands.sturdis("doctor", "--free-memory"),
-        "log_in": refusals.LOG_IN,
+        "acl_users": commands.redis("acl", "users"),
+        "no_timeout": commands.redis("config", "set", "timeout", "0"),
+        "replication": commands.redis("info", "replication"),
         "may_empty": precautions.MAY_EMPTY,
         "raise_quota": providers.RAISE_QUOTA,
         "restore_first": precautions.RESTORE_FIRST,
@@ -200,27 +247,55 @@ def _filled(do: str, commands: Commands) -> str:
     return re.sub(r"\{(\w+)\}", lambda name: advice.get(name[1], name[0]), do)
 
 
-def _evidence(tally: Tally) -> str:
+def _quoted(tally: Tally, scan: Scan) -> str:
     examples = dict.fromkeys(f'"{message.shown(value)}"' for message, value in tally.examples)
-    return f"{', '.join(examples)}: {_occurrences(tally)}"
+    return f"{', '.join(examples)}: {tally.occurrences(with_names=scan.has_several_logs)}"
 
 
-def _occurrences(tally: Tally) -> str:
-    """Return how often and when; the line numbers lead to what is not shown."""
-    ends = [(line.time, line.number) for line in (tally.first, tally.last)]
-    epochs = [time.epoch for time, _number in ends if time and time.epoch]
-    if len(epochs) == len(ends) and epochs[0] > epochs[1]:  # consoles list the newest first
-        ends.reverse()
-    first, last = (f"at {time.text} (line {at})" if time else f"in line {at}" for time, at in ends)
-    if tally.count == 1:
-        return f"once, {first}"
-    return f"{tally.count:,} times, first {first}, last {last}"
+def _most_frequent(tallies: Mapping[str, Tally]) -> list[tuple[str, Tally]]:
+    groups = [(signature, tally) for signature, tally in tallies.items() if signature]
+    return sorted(groups, key=lambda group: -group[1].count)[:MAX_SIGNATURES_SHOWN]
 
 
-def _unseen(found: Scan) -> Iterator[Unseen]:
-    if not found.lines:
+def _signature_lines(tallies: Mapping[str, Tally], scan: Scan) -> Iterator[str]:
+    remaining = sum(tally.count for tally in tallies.values())
+    for signature, tally in _most_frequent(tallies):
+        remaining -= tally.count
+        yield f'"{signature}": {tally.occurrences(with_names=scan.has_several_logs)}'
+    if remaining:
+        ungrouped = f", of which {tallies[''].count:,} were not grouped" if "" in tallies else ""
+        yield f"and {remaining:,} more{ungrouped}"
+
+
+def _logged_error(signature: str, tally: Tally) -> LoggedError:
+    first, last = (line.position(with_name=True) for line in (tally.first, tally.last))
+    return LoggedError(signature, tally.count, first, last)
+
+
+def _unread(scan: Scan) -> Iterator[Unseen]:
+    if not scan.lines:
         reason = "the log is empty; `docker logs` writes errors to stderr, so add 2>&1 before the |"
         yield Unseen(reason, ("logs.empty",))
-    for gist, tally in found.unknown.items():
+    if names := [log.name for log in scan.logs if log.has_binary]:
+        reason = f"all or part of {listed(names, 3)} is not text; unpack it, or export it as text"
+        yield Unseen(reason, ("logs.binary",))
+    if names := [log.name for log in scan.logs if log.is_unconverted]:
+        reason = (
+            f"{listed(names, 3)} is too large or malformed to be sorted into entries, so errors "
+            "and times may be missing; export a shorter period"
+        )
+        yield Unseen(reason, ("logs.export",))
+
+
+def _unexplained(scan: Scan, assumed: Mapping[str, Tally]) -> Iterator[Unseen]:
+    for gist, tally in scan.unknown.items():
         what = f'an unknown Redis error, "{gist}"' if gist else "other unknown Redis errors"
-        yield Unseen(f"{what}: {_occurrences(tally)}", ("logs.unknown",))
+        occurrences = tally.occurrences(with_names=scan.has_several_logs)
+        yield Unseen(f"{what}: {occurrences}", ("logs.unknown",))
+    for id_, tally in scan.unowned.items():
+        if id_ not in assumed:
+            yield Unseen(f"an error that names no service: {_quoted(tally, scan)}", (OTHER_ERRORS,))
+    if scan.of_application:
+        heading = "the log has errors that are not about Redis, as far as their lines show"
+        lines = _signature_lines(scan.of_application, scan)
+        yield Unseen("\n".join((heading, *lines)), (OTHER_ERRORS,))

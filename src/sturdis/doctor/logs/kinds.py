@@ -23,43 +23,64 @@ Texts = Mapping[str, Sequence[str]]
 Origin = Literal["messages", "network", "generic", "codes"]
 
 
-class Kind(Struct, frozen=True, forbid_unknown_fields=True):
-    """One cause, the messages that show it, and its cure."""
+class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An explanation with its advice. `findings` replaces names in braces with commands."""
+
+    why: str = ""
+    do: str = ""
+    """Steps on the server or in the environment. They name no option of a client."""
+    options: Sequence[str] = ()
+    """Settings whose spelling depends on the client, by their names in `options.toml`."""
+    code: str = ""
+    """Steps that need a change of the application's code."""
+
+
+class Cause(Remedy, frozen=True):
+    """One of several possible causes of an error. The facts are those of `evidence.FACTS`."""
+
+    shown_by: Sequence[str] = ()
+    """If one of these facts holds, causes without such support are left out."""
+    ruled_out_by: Sequence[str] = ()
+    """If one of these facts holds, this cause is left out."""
+    only_if_shown: bool = False
+    """Whether it is listed only if a fact points to it."""
+
+
+class Kind(Remedy, frozen=True):
+    """One kind of error: its messages, and the explanation and advice common to all its causes."""
 
     id: str
     severity: Severity | None = None
-    """None: it is no problem, and `what` is a note if there is one."""
+    """None for a harmless message. `what`, if set, is then printed as a note."""
     what: str = ""
-    why: str = ""
-    do: str = ""
-    """May have names in braces, which `findings` replaces with commands and shared advice."""
+    causes: Sequence[Cause] = ()
     refusal: str = ""
     """The error in `server_errors.REFUSALS` that supplies a missing `what` or `do`."""
     messages: Texts = {}
-    """Only Redis, its clients and BullMQ say these."""
+    """Messages that only Redis, its clients or BullMQ produce."""
     network: Texts = {}
-    """Clients of any service say these; the address or the stack trace may tell whose they are."""
+    """Messages of any network client. The address or the stack trace decides whose they are."""
     generic: Texts = {}
-    """Common words, which count only if their line or its stack trace names Redis."""
+    """Common phrases, which count only if their line or its stack trace names Redis."""
     codes: Texts = {}
-    """As `network`, but counted only without other messages, which they would repeat."""
+    """Error codes, treated like `network`. They count only if the log lacks the full message."""
     stack: str = ""
-    """Pattern that makes a `generic` message count, in place of the name of Redis."""
+    """Pattern that a `generic` message's stack trace must match, instead of naming Redis."""
     unless: str = ""
-    """Pattern of the text around a message that makes it mean something else."""
+    """A message is ignored if the text around it matches this pattern."""
     narrows: str = ""
-    """The kind whose messages are of this kind if their address or command matches `where`."""
+    """A broader kind. Its messages belong here if their address or command matches `where`."""
     where: str = ""
     follows: Sequence[str] = ()
     """Kinds that can cause this one; `connection` stands for all of `CONNECTION`."""
     echoes: Sequence[str] = ()
-    """Likewise, kinds that this one only repeats; it is not reported beside them."""
+    """Kinds that describe the same error better. This one is left out if the log has any."""
     only_with: Sequence[str] = ()
-    """Kinds of which one must be in the log too, or this one is not about queues."""
+    """This kind is reported only if the log also has one of these; empty means always."""
     at_start: bool = False
-    """Whether it keeps a server from starting, so that a later start shows it to be cured."""
+    """Whether it keeps a server from starting, so that a later start shows that it is over."""
     is_risk: bool = False
-    """Whether it stops no job by itself."""
+    """Whether it is a standing risk, which stops no job by itself."""
 
 
 CONNECTION = (
@@ -76,7 +97,7 @@ _COMMANDS = (
 )
 
 GAP = r"[^a-z0-9\n]{1,12}"
-"""What stands between words. Loggers and pasting change quotes, escapes and spaces."""
+"""Matches the gap between words. Loggers and pasting change quotes, escapes and spaces."""
 
 FIELDS = {
     "{}": r"[^\n]{0,200}?",
@@ -89,7 +110,7 @@ FIELDS = {
     "{command}": rf"(?P<value>{_COMMANDS})\b",
     "{policy}": r"(?P<value>(?:allkeys|volatile|optimistic)-(?:lru|lfu|lrm|ttl|random|volatile))",
 }
-"""What varies in a message. Of a log, only the groups `value` are ever shown."""
+"""Patterns for the placeholders in a message. Only the group `value` is ever printed."""
 
 _PLACES = frozenset({"{address}", "{host}", "{name}"})
 _OPTIONAL_ADDRESS = ("{address}", "network")
@@ -119,7 +140,7 @@ class Message:
     @cached_property
     def stems(self) -> frozenset[bytes]:
         """The stems that a log must have for the message to be in it."""
-        return frozenset(stems(b" ".join(self.words)))
+        return frozenset(stems(b" ".join(self.words)).split())
 
     @cached_property
     def has_place(self) -> bool:
@@ -128,7 +149,7 @@ class Message:
 
     @cached_property
     def pattern(self) -> re.Pattern[bytes]:
-        """Finds it in a log in lower case. It begins with a literal, which `re` seeks quickly."""
+        """Matches the message in lower-case text. It starts with a literal, for speed."""
         first, *rest = self.tokens
         parts = [first, rf"(?<![a-z0-9]{first})"]
         for token in rest:
@@ -142,7 +163,7 @@ class Message:
         return re.compile("".join(parts).encode())
 
     def shown(self, value: str) -> str:
-        """Return the text with its value; empty: there is none, or it may not be shown."""
+        """Return the message with `value` in its placeholder, or an ellipsis if that is empty."""
         if not value:
             return re.sub(r"\{[a-z]*\}", "…", re.sub(r" \{[a-z]+\}$", "", self.text))
         filled, count = re.subn(
@@ -179,7 +200,7 @@ def _of_kind(kind: Kind) -> Iterator[Message]:
 
 def narrowed(kind: Kind, value: str) -> Kind:
     """Return the kind that a message of `kind` has with this address or command."""
-    for one in load().values():
-        if one.narrows == kind.id and re.search(one.where, value):
-            return one
+    for narrower in load().values():
+        if narrower.narrows == kind.id and re.search(narrower.where, value):
+            return narrower
     return kind

@@ -1,4 +1,4 @@
-"""Tells whose error a line of a log is, and what of it may be shown."""
+"""Decides whether a network error is about Redis, and which parts of it are safe to print."""
 
 import re
 from functools import lru_cache
@@ -12,11 +12,11 @@ REDIS_PORTS = frozenset({*range(6378, 6400), 16379, 25061, 26379, 26380, 26381})
 """6378 is Memorystore's with TLS, 25061 DigitalOcean's."""
 
 OTHER_PORTS = frozenset({11211, 11434, 15672, 25060, 26257, 27017, 27018, 27019, 50051, 54322})
-"""Those of other services among the high ports, where providers put Redis too."""
+"""Well-known high ports of other services. Any other high port may be a managed Redis."""
 
 FIRST_HIGH_PORT = 10_000
 CLUSTER_PORTS = range(7000, 7006)
-"""Those of the tutorial of Redis Cluster."""
+"""The ports that the Redis Cluster tutorial uses."""
 
 _REDIS_HOST = re.compile(r"(?<![a-z])(?:redis|valkey|keydb|dragonfly)|redis(?![a-z0-9])")
 _OTHER_HOST = re.compile(
@@ -26,20 +26,24 @@ _OTHER_HOST = re.compile(
 _PLACE = re.compile(r"(?P<host>[a-z0-9_.-]{1,253}|\[?[0-9a-f:]+\]?)(?::(?P<port>\d{1,5}))?")
 _NUMERIC = re.compile(r"[0-9.]+|\[?[0-9a-f]*:[0-9a-f:]+\]?|localhost")
 
-_CLIENT = re.compile(rb"ioredis|@redis/|redis-parser|redis\.exceptions|redis-connection")
+_CLIENT = re.compile(
+    rb"ioredis|@redis/|redis-parser|redis\.exceptions|redis-connection"
+    rb"|valkey-glide|err_redis_"
+)
 _NAMED = re.compile(rb"(?<![a-z])redis(?!tr|cov|pl)|valkey|redis(?![a-z])")
 _OTHERS = re.compile(
     rb"postgres|\bpg\b|mysql|maria|mongo|prisma|sequelize|typeorm|knex|sqlalchemy|psycopg|axios"
     rb"|undici|fetch ?(?:failed|error)|_http_|clientrequest|socket hang up|https?://|smtp|amqp"
     rb"|kafka|grpc|elasticsearch|clickhouse|aws-sdk|smithy|websocket|puppeteer|npm err|\bdatabase\b"
-    rb"|\bdb\b|nginx|upstream"
+    rb"|\bdb\b|nginx|upstream|nodemailer|\bimap|\bs?ftp\b|\bldap|rabbit|minio|\bs3\b|playwright"
+    rb"|mssql|tedious|opensearch|meilisearch|memcache|\bnats\b|mqtt|webhook"
 )
 _ERROR = re.compile(
     rb"err|fail|exception|fatal|unable|denied|refused|not permitted|unsupported|wrongpass|noperm"
     rb"|crossslot|econn|enotfound|eai_|etimedout|epipe|enoent|eacces|emfile|eaddr|unreach|already"
 )
 _CONTINUES = re.compile(
-    rb"(?:^|\s)at \S.*[:)]|  \W?\w+\W?: |\w: .*,\s*$|\b(?:port|hostname): |"
+    rb"(?:^|\s)at \S.*[:)]|  \W?\w+\W?: |\w: .*,\s*$|\b(?:port|hostname): | code: .err_|"
     rb"[\[\]{}],?\s*$|--> |--- |   \|"
 )
 """A frame, a property or a bracket of an error that Node prints over several lines."""
@@ -48,21 +52,73 @@ _PROPERTY = rb"""\b%s\\?["']?[:=] ?\\?["']?([^\s'",\\}]+)"""
 _HOST_PROPERTY = re.compile(_PROPERTY % b"(?:address|hostname)")
 _PORT_PROPERTY = re.compile(_PROPERTY % b"port")
 
+_ATTEMPT = re.compile(
+    rb"connecting|sending|calling|fetching|querying|uploading|downloading|retrying"
+)
+_INDENTED = re.compile(rb"(?:[^|]*\| )?\s")
+
+PREFIX = r"\[pod/[^\]]+\]|(?:\d+\|)?[a-zA-Z][\w.@-]{0,80}(?= *\|) *"
+"""The name of a process, as kubectl, pm2 and Compose put it in front of each line."""
+_PREFIX = re.compile(rb"(?:\x1b(?: |\[[\d;]+m))?(%s)" % PREFIX.encode())
+
 RECORD_LINES = 16
+"""Maximum number of lines after an error that are searched for its stack trace."""
+
+NEIGHBOURS = 2
+"""Lines before and after an error that may name the service that it is about."""
+
+
+def prefix_of(line: bytes) -> bytes:
+    """Return the name of the container or process in front of a line; empty if there is none."""
+    match = _PREFIX.match(line)
+    return match[1].rstrip() if match else b""
+
+
+def is_continuation(line: bytes) -> bool:
+    """Return whether a line is indented, as stack frames and the properties of errors are."""
+    return _INDENTED.match(line) is not None
 
 
 def record(line: bytes, following: bytes) -> bytes:
     """Return a line with the stack trace and the properties that follow it."""
-    lines = [line]
-    for one in following.split(b"\n", RECORD_LINES)[:RECORD_LINES]:
-        if not _CONTINUES.search(one):
+    lines, prefix = [line], prefix_of(line)
+    for later in following.split(b"\n", RECORD_LINES)[:RECORD_LINES]:
+        if prefix and prefix_of(later) not in (prefix, b""):
+            continue
+        is_json_entry = b'{"' in later and b'"    at ' not in later and b'"  ' not in later
+        if is_json_entry or not _CONTINUES.search(later):
             break
-        lines.append(one)
+        lines.append(later)
     return b"\n".join(lines)
 
 
+def of_neighbours(error: bytes, preceding: bytes, following: bytes) -> Owner:
+    """Return `other` if the adjacent lines of the same process blame another service.
+
+    Args:
+        error: The result of `record`.
+        preceding: The text before its first line.
+        following: The text after its first line.
+    """
+    prefix, length = prefix_of(error), error.count(b"\n")
+    before = [line for line in preceding.splitlines()[-RECORD_LINES:] if prefix_of(line) == prefix]
+    after = [
+        line for line in following.splitlines()[: 2 * RECORD_LINES] if prefix_of(line) == prefix
+    ]
+    if b"[cause]" in error.partition(b"\n")[0]:  # the error that wraps it is above its own frames
+        before = [line for line in before if not _CONTINUES.search(line)]
+    adjacent = [*before[-NEIGHBOURS:], *after[length : length + NEIGHBOURS]]
+    related = b"\n".join(line for line in adjacent if _ERROR.search(line) or _ATTEMPT.search(line))
+    return "other" if _OTHERS.search(related) and not names_redis(related) else "unknown"
+
+
+def names_redis(text: bytes) -> bool:
+    """Return whether lower-case text names Redis, Valkey or one of their clients."""
+    return bool(_CLIENT.search(text) or _NAMED.search(text))
+
+
 def place_in(error: bytes) -> str:
-    """Return the address among the properties of one of Node's errors; empty: it has none."""
+    """Return the address in the properties of a Node error; empty if there is none."""
     host, port = _HOST_PROPERTY.search(error), _PORT_PROPERTY.search(error)
     if not host:
         return ""
@@ -110,9 +166,9 @@ def of_error(error: bytes, place: str) -> Owner:
 
 
 def is_error(before: bytes, after: bytes) -> bool:
-    """Return whether a line reports a failure, by its parts before and from a message.
+    """Return whether a line reports a failure, given its text split where a message begins.
 
-    A message that begins its line was pasted, or printed as it is.
+    A message at the start of a line counts: it was pasted, or printed without a label.
     """
     return not before.strip(b" >`\"'") or _ERROR.search(before + after) is not None
 
@@ -129,9 +185,6 @@ def shown_place(place: str) -> str:
 UNKNOWN_ERRORS = {
     b"replyerror": re.compile(rb"replyerror(?:\W{0,3}: |\W+message\W+)"),
     b"err": re.compile(rb"error[:)] (?=err [a-z])"),
-    b"typeerror": re.compile(  # only if the first frame is in one of these libraries
-        rb"typeerror: (?=.*\n.*\bat .*node_modules/(?:ioredis|bull|bullmq|@redis)/)"
-    ),
     b"errorreply": re.compile(rb"errorreply\W{0,3}: "),
     b"simpleerror": re.compile(rb"simpleerror\W{0,3}: "),
     b"exceptions": re.compile(rb"exceptions\.(?<=redis\.exceptions\.)\w+: "),
@@ -139,9 +192,8 @@ UNKNOWN_ERRORS = {
     b"redis": re.compile(
         rb"redis\]? (?:client |connection )?error(?:(?::? +\w*error:)+|:) +(?!none|null|false|0)"
     ),
-    b"bullmq": re.compile(rb"bullmq: (?<=error: bullmq: )"),
 }
-"""What comes before the text of any error of Redis or its clients, by a word that it has."""
+"""Patterns for the labels that clients put before a Redis error, by one word of each label."""
 
 _PLAIN_WORDS = re.compile(rb"(?: ?[a-z]{1,16}(?=[ :,]|\.?\s|\.?$|\.?\\?\")){1,12}")
 _INTRODUCES_DATA = re.compile(
@@ -151,7 +203,7 @@ _INTRODUCES_DATA = re.compile(
 
 def gist(text: bytes) -> str:
     """Return the first words of an unknown error, up to where it may quote a password or data."""
-    found = _PLAIN_WORDS.match(text)
-    words = found[0].decode().strip() if found else ""
+    match = _PLAIN_WORDS.match(text)
+    words = match[0].decode().strip() if match else ""
     words = _INTRODUCES_DATA.sub(r"\1", words)
     return words if words.encode() == text.strip().rstrip(b".") else f"{words} …".strip()

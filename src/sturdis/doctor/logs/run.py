@@ -1,36 +1,28 @@
-"""Reads a log, and compares what it shows with the server if there is one."""
+"""Reads logs, and compares their errors with the server if there is one."""
 
-import gzip
-import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Iterable, Sequence
 from io import BufferedReader
 
 from msgspec.structs import replace
 
 from sturdis import ignore as ignoring
-from sturdis import providers, replies
 from sturdis.doctor.diagnosis import Diagnoses, accept
-from sturdis.doctor.logs import findings
-from sturdis.doctor.logs.confirm import ServerNow
-from sturdis.doctor.logs.scan import scan
-from sturdis.doctor.logs.text import BLOCK
-from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError, UsageError
+from sturdis.doctor.logs import files, findings, observe
+from sturdis.doctor.logs.scan import scan_all
+from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
 from sturdis.facts import Unseen
 from sturdis.invocation import sturdis
-from sturdis.reach.server import locate, reach
-from sturdis.redis.client import LINK_SECONDS, Link
+from sturdis.reach.server import locate
 from sturdis.spec import Spec
 from sturdis.target import ClusterRequest, TargetRequest
-
-GZIP = b"\x1f\x8b"
 
 NO_TARGET = ("target.none", "target.ambiguous")
 
 
 def examine(
-    log: BufferedReader,
-    name: str,
+    logs: Iterable[tuple[str, BufferedReader]],
+    title: str,
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
@@ -38,11 +30,11 @@ def examine(
     ignore: Sequence[str] = (),
     expect: Sequence[str] = (),
 ) -> Diagnoses:
-    """Return the problems in a log, with those of the server if there is one.
+    """Return the problems in logs, with those of the server if there is one.
 
     Args:
-        log: Of an application or a server; it may be compressed with gzip.
-        name: What to call it.
+        logs: The name and the open file of each log. It may be compressed, or an archive.
+        title: The name of all of them in the result.
         target: As for `doctor`. It need not answer: the log may be that of its failed start.
         spec: As for `doctor`.
         store: As for `doctor`, which then needs a server.
@@ -62,71 +54,28 @@ def examine(
             if error.code not in NO_TARGET or store is not None:
                 raise
             has_target = False
-    found = scan(_chunks(log, name), place)
+    scan = scan_all((log for name, file in logs for log in files.unpack(file, name)), place)
     if not has_target:
-        alone = findings.judge(name, found)
-        again = f"{sturdis()} doctor ADDRESS --logs FILE    also examines the server and its queues"
-        notes = (f"{alone.notes[0]}; no server was examined", *alone.notes[1:])
-        return accept(replace(alone, notes=notes, next_steps=(again,)), rules)
-    of_log = findings.judge(name, found, _look(target, spec))
-    return _with_server(accept(of_log, rules), target, spec, store, rules, expect=expect)
-
-
-def _chunks(log: BufferedReader, name: str) -> Iterator[bytes]:
-    try:
-        source = gzip.GzipFile(fileobj=log) if log.peek(len(GZIP)).startswith(GZIP) else log
-        while chunk := source.read(BLOCK):
-            yield chunk
-    except (OSError, EOFError, zlib.error) as error:
-        raise UsageError(
-            "usage",
-            f"{name} cannot be read",
-            why=str(error),
-            do=f"name a text file, or pipe the log into {sturdis()} doctor --logs -",
-        ) from error
-
-
-def _look(
-    target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
-) -> ServerNow | None:
-    """Return the server's state; None: it does not answer, which `_with_server` reports."""
-    with (
-        suppress(TargetError, AccessError, ClusterError),
-        reach(target, spec, reads_only=True) as server,
-        Link(server.address, life_seconds=LINK_SECONDS) as link,
-    ):
-        info, timeout = link.call_all([("INFO",), ("CONFIG", "GET", "timeout")])
-        fields = replies.parse(replies.text(info)) if isinstance(info, bytes) else {}
-        if server.kind == "cluster":  # one node says nothing of the others' memory or role
-            fields = {"cluster_enabled": "1"}
-        setting = replies.strings(timeout)
-        return ServerNow(
-            fields,
-            server.commands,
-            has_tls=server.address.tls is not None,
-            has_password=server.address.password is not None,
-            idle_timeout=replies.count(setting[-1]) if setting else None,
-            provider=providers.of(server.address, fields),
-        )
-    return None
-
-
-def _with_server(
-    of_log: Diagnoses,
-    target: TargetRequest | ClusterRequest | str | None,
-    spec: Spec | None,
-    store: str | None,
-    rules: ignoring.Rules,
-    *,
-    expect: Sequence[str],
-) -> Diagnoses:
-    """Add the server's problems; one that is accepted does not take that of the log along."""
+        return accept(_without_server(findings.judge(title, scan, now=time.time())), rules)
     from sturdis.doctor.run import doctor
 
     try:
         of_server = accept(doctor(target, spec, store=store, expect=expect), rules)
     except (TargetError, AccessError, ClusterError) as error:
-        return accept(replace(of_log, unseen=(*of_log.unseen, _not_examined(error))), rules)
+        alone = findings.judge(title, scan, now=time.time())
+        return accept(replace(alone, unseen=(*alone.unseen, _not_examined(error))), rules)
+    server = observe.server_now(target, spec, of_server)
+    # The rules apply before the merge, so accepting a server's finding does not hide the log's.
+    return _combined(accept(findings.judge(title, scan, server, time.time()), rules), of_server)
+
+
+def _without_server(of_log: Diagnoses) -> Diagnoses:
+    again = f"{sturdis()} doctor ADDRESS --logs FILE    also examines the server and its queues"
+    notes = (f"{of_log.notes[0]}; no server was examined", *of_log.notes[1:])
+    return replace(of_log, notes=notes, next_steps=(again,))
+
+
+def _combined(of_log: Diagnoses, of_server: Diagnoses) -> Diagnoses:
     return replace(
         of_server,
         target=f"{of_server.target}, and {of_log.target}",
@@ -135,6 +84,7 @@ def _with_server(
         accepted_unseen=(*of_log.accepted_unseen, *of_server.accepted_unseen),
         unseen=(*of_log.unseen, *of_server.unseen),
         notes=(*of_log.notes, *of_server.notes),
+        other_errors=of_log.other_errors,
         next_steps=[step for step in of_server.next_steps if "--logs" not in step],
     )
 

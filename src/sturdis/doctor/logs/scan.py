@@ -1,74 +1,112 @@
-"""Counts the known messages of a log, in one pass and in bounded memory.
+"""Counts the errors in logs, in one pass and in bounded memory.
 
 Python's `re` would try each of some hundred patterns at each byte. So the words of a block are
 looked up first, and only the messages whose words are all there are searched for.
 """
 
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
-from sturdis.doctor.logs import kinds, owners, text
+from sturdis.doctor.logs import clients, consoles, kinds, owners, text, unlisted
 from sturdis.doctor.logs.kinds import Message
-from sturdis.doctor.logs.text import AHEAD, Block, Time
+from sturdis.doctor.logs.lines import Line, Log, Process, Tally, count
+from sturdis.doctor.logs.text import AHEAD, Block
 
-EXAMPLES = 3
-"""Different messages that are kept of each kind."""
+MAX_EXAMPLES = 3
+"""Distinct messages to keep of each kind."""
 
-UNKNOWN_KEPT = 5
-"""Different unknown errors that are kept; the others are counted together."""
+MAX_UNKNOWN, MAX_SIGNATURES = 5, 500
+"""Distinct unknown Redis errors, and distinct other errors, to keep. The rest is counted as one."""
+
+MAX_GROUPED = 5_000
+"""Application errors to group per log. Signatures are slow, so the rest is only counted."""
+
+TAIL_BLOCKS = 3
+"""Blocks at the end of each log that are searched for signs of recovery."""
 
 NEARBY = 80
-"""Bytes around a message in which `Kind.unless` is sought."""
+"""Bytes around a message that are searched for `Kind.unless`."""
 
-_UNKNOWN_BY_STEM = {text.stems(word)[0]: one for word, one in owners.UNKNOWN_ERRORS.items()}
+_UNKNOWN_BY_STEM = {
+    text.stems(word).strip(): label for word, label in owners.UNKNOWN_ERRORS.items()
+}
 
-
-@dataclass(frozen=True, slots=True)
-class Line:
-    """A line with a message. It may hold secrets, so only its number and time are shown."""
-
-    number: int
-    before: bytes = field(repr=False)
-    after: bytes = field(repr=False)
-
-    @property
-    def time(self) -> Time | None:
-        """None: it has none."""
-        return text.time_of(self.before, self.after)
+_COMPLETED = re.compile(
+    rb"\bjob\b.{0,60}\b(?:completed|finished|succeeded|processed|done)\b"
+    rb"|\b(?:completed|finished|processed) (?:job|execution)\b"
+)
+_CONNECTED = re.compile(
+    rb"\b(?:re)?connected to (?:redis|valkey)|recovered redis connection|\b(?:redis|valkey)\W+"
+    rb"(?:client |connection )?(?:is )?"
+    rb"(?:(?:re)?connected|ready\b(?! to accept)|established|restored)"
+)
+_NEGATION = re.compile(rb"\b(?:not?|never|false|cron|until|before|waiting)\b|err|fail|n't|ed\W+0\b")
 
 
 @dataclass
-class Tally:
-    """The lines of one kind."""
+class Ending:
+    """Signs of life in the last part of a process's log. None means that there is no such line."""
 
-    first: Line
-    last: Line
-    count: int = 1
-    examples: dict[tuple[Message, str], None] = field(default_factory=dict)
-    """Messages with their values, which are safe to show."""
+    timed: Line | None = None
+    """The latest line with a timestamp."""
+    connected: Line | None = None
+    """The latest line that reports a connection to Redis."""
+    completed: Line | None = None
+    """The latest line that reports a completed job."""
+    completions: list[Line] = field(default_factory=list)
+
+    def completed_between(self, first: Line, last: Line) -> bool:
+        """Return whether a job completed between two lines."""
+        return any(last.is_after(line) and line.is_after(first) for line in self.completions)
 
 
 @dataclass
 class Scan:
-    """What a log holds. The tallies are by the id of their kind."""
+    """The errors in some logs. An empty key holds those beyond the limit of distinct errors."""
 
-    lines: int = 0
+    logs: list[Log] = field(default_factory=list)
     certain: dict[str, Tally] = field(default_factory=dict)
+    """Errors of the table that are certainly about Redis or BullMQ, by the id of their kind."""
     unowned: dict[str, Tally] = field(default_factory=dict)
-    """Errors of the network that name no service."""
+    """Network errors that name no service, by the id of their kind."""
     unknown: dict[str, Tally] = field(default_factory=dict)
-    """Errors of Redis that the table lacks, by their first words."""
+    """Redis errors that the table lacks, by their first words."""
+    of_bullmq: dict[str, Tally] = field(default_factory=dict)
+    """Errors thrown by BullMQ or Bull that the table lacks, by signature."""
+    of_application: dict[str, Tally] = field(default_factory=dict)
+    """All remaining errors, by signature."""
     has_others: bool = False
-    """Whether it has errors of the network that belong to another service."""
+    """Whether some network errors belong to another service."""
+    endings: dict[Process, Ending] = field(default_factory=dict)
+    clients: dict[Process, set[str]] = field(default_factory=dict)
+    """The Redis clients that each process names at the start or the end of its log."""
+
+    @property
+    def lines(self) -> int:
+        """The number of lines in all logs."""
+        return sum(log.lines for log in self.logs)
+
+    @property
+    def has_several_logs(self) -> bool:
+        """Whether a line number needs the name of its log."""
+        return len(self.logs) > 1
 
 
 def scan(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> Scan:
-    """Return what a log holds; errors at the host and port `target` are those of Redis."""
+    """Return the errors in one log; see `scan_all`."""
+    return scan_all([("the log", chunks)], target)
+
+
+def scan_all(
+    logs: Iterable[tuple[str, Iterable[bytes]]], target: tuple[str, int] | None = None
+) -> Scan:
+    """Return the errors in named logs. Those at the host and port `target` are about Redis."""
     scanner = _Scanner(target)
-    for block in text.blocks(chunks):
-        scanner.read(block)
+    for name, content in logs:
+        scanner.read(*consoles.normalize(name, content))
     return scanner.result()
 
 
@@ -79,73 +117,158 @@ def _kind_id(base: str, value: str) -> str:
 
 @cache
 def _index() -> tuple[Mapping[bytes, list[Message]], frozenset[bytes]]:
-    """Return the messages by their longest stem, and all stems that matter."""
+    """Return the messages by their longest stem, and the stems of all messages."""
     by_stem: dict[bytes, list[Message]] = {}
     for message in kinds.messages():
         by_stem.setdefault(max(sorted(message.stems), key=len), []).append(message)
-    return by_stem, frozenset(_UNKNOWN_BY_STEM).union(*(one.stems for one in kinds.messages()))
+    return by_stem, frozenset(_UNKNOWN_BY_STEM).union(
+        *(message.stems for message in kinds.messages())
+    )
 
 
 class _Scanner:
     def __init__(self, target: tuple[str, int] | None) -> None:
         self._target = target
-        self._found = Scan()
+        self._result = Scan()
         self._codes = Scan()
         self._counted: dict[str, int] = {}
         """The last line in which each kind was counted; a line may have several of its messages."""
         self._certain: set[str] = set()
         """The kinds that have a message which is certainly of Redis."""
+        self._foreign_until = 0
+        """The last line of the latest error of another service, with its properties."""
+        self._grouped = 0
         self._by_stem, self._vocabulary = _index()
 
-    def read(self, block: Block) -> None:
-        words = self._vocabulary.intersection(text.stems(block.text))
-        known: set[int] = set()
-        for line, found, message in _in_lines(block, self._matches(block, words)):
-            if message is not None and self._count(block, line, found, message):
-                known.add(line.number)
-        for line, found, _none in _in_lines(block, _unknown_matches(block, words)):
-            if line.number not in known:
-                known.add(line.number)
-                self._count_unknown(line, line.after[found.end() - found.start() :])
-        self._found.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
+    def read(self, log: Log, chunks: Iterable[bytes]) -> None:
+        result = self._result
+        result.logs.append(log)
+        self._counted.clear()
+        self._grouped = self._foreign_until = 0
+        tail: deque[tuple[int, bytes]] = deque(maxlen=TAIL_BLOCKS)
+        for block in text.blocks(chunks):
+            self._read_block(log, block)
+            if not tail:
+                self._note_clients(log, block.text)
+            tail.append((block.line, block.text[: block.end]))
+        for first_number, content in tail:
+            self._note_clients(log, content)
+            self._note_endings(log, first_number, content)
+        for tallies in (
+            result.certain, result.unowned, result.unknown, result.of_bullmq,
+            result.of_application, self._codes.certain, self._codes.unowned,
+        ):  # fmt: skip
+            for tally in tallies.values():
+                tally.settle()
+
+    def _read_block(self, log: Log, block: Block) -> None:
+        stems = text.stems(block.text)
+        words = self._vocabulary.intersection(stems.split())
+        explained: set[int] = set()  # the offsets at which those lines end
+        for line, match, message in _in_lines(log, block, self._matches(block, words)):
+            if message and self._count(block, line, match, message) and not message.kind.only_with:
+                explained.add(block.text.find(b"\n", match.start()))
+        labels = [label for stem, label in _UNKNOWN_BY_STEM.items() if stem in words]
+        for line, match, _none in _in_lines(log, block, _unexplained(block, labels, explained)):
+            explained.add(block.text.find(b"\n", match.start()))
+            self._count_unknown(line, line.after[len(match[0]) :])
+        hints = [hint for stem, hint in unlisted.HINTS.items() if stem in stems]
+        if block.is_binary:
+            log.has_binary = True
+        elif candidates := _unexplained(block, hints, explained):
+            self._read_unlisted(log, block, candidates, explained)
+        log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
+
+    def _read_unlisted(
+        self, log: Log, block: Block, candidates: list["_Match"], explained: set[int]
+    ) -> None:
+        raw_lines = (block.behind + block.raw).split(b"\n")
+        first_number = block.line - block.behind.count(b"\n")
+        for line, match, _none in _in_lines(log, block, candidates):
+            index = line.number - first_number
+            error = unlisted.error_in(raw_lines[index])
+            if error is None:
+                continue
+            if unlisted.is_heading(error) and _introduces(block, line, match.start(), explained):
+                continue
+            if self._grouped >= MAX_GROUPED and b"bull" not in line.after + line.following:
+                count(self._result.of_application, "", line)
+                continue
+            following = raw_lines[index + 1 : index + unlisted.MAX_TRACE_LINES]
+            error = "\n".join((error, *unlisted.details(raw_lines[index], following)))
+            self._count_unlisted(line, error, raw_lines[max(0, index - 4) : index])
+
+    def _count_unlisted(self, line: Line, error: str, preceding: list[bytes]) -> None:
+        thrower = unlisted.thrower(error, preceding)
+        headline = error.partition("\n")[0].lower().encode(errors="replace")
+        if thrower == "bullmq":
+            count(self._result.certain, "thrown", line)
+            tallies, key = self._result.of_bullmq, unlisted.masked_signature(error)
+        elif thrower == "client" or owners.of_error(headline, "") == "redis":
+            self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
+            return
+        else:
+            self._grouped += 1
+            tallies = self._result.of_application
+            key = unlisted.masked_signature(error) if self._grouped <= MAX_GROUPED else ""
+        count(tallies, key if key in tallies or len(tallies) < MAX_SIGNATURES else "", line)
+
+    def _note_clients(self, log: Log, content: bytes) -> None:
+        for prefix, lines in _by_prefix(content).items():
+            names = clients.named_in(b"\n".join(lines.values()))
+            self._result.clients.setdefault((log.family, prefix), set()).update(names)
+
+    def _note_endings(self, log: Log, first_number: int, content: bytes) -> None:
+        for prefix, contents in _by_prefix(content).items():
+            ending = self._result.endings.setdefault((log.family, prefix), Ending())
+            lines = [
+                Line(log, first_number + index, entry[:AHEAD], b"")
+                for index, entry in reversed(contents.items())
+                if not owners.is_continuation(entry)
+            ]
+            completions = _reporting(_COMPLETED, lines)
+            ending.completions += completions
+            ending.completed = _latest(ending.completed, completions)
+            ending.connected = _latest(ending.connected, _reporting(_CONNECTED, lines))
+            ending.timed = _latest(ending.timed, (line for line in lines if line.time))
 
     def _matches(self, block: Block, words: frozenset[bytes]) -> Iterator["_Match"]:
         for word in sorted(words):
             for message in self._by_stem.get(word, ()):
                 is_needless = message.origin == "codes" and message.kind.id in self._certain
                 if message.stems <= words and not is_needless:
-                    yield from ((found, message) for found in message.pattern.finditer(block.text))
+                    yield from ((match, message) for match in message.pattern.finditer(block.text))
 
-    def _count(self, block: Block, line: Line, found: re.Match[bytes], message: Message) -> bool:
-        """Count a message unless it is not ours; return whether it is, or may be."""
+    def _count(self, block: Block, line: Line, match: re.Match[bytes], message: Message) -> bool:
+        """Count a message if it is or may be about Redis, and return whether it was counted."""
         kind, is_code = message.kind, message.origin == "codes"
         if self._counted.get(kind.id) == line.number:
             return True
         if kind.unless:
-            nearby = line.before[-NEARBY:] + line.after[: len(found[0]) + NEARBY]
+            nearby = line.before[-NEARBY:] + line.after[: len(match[0]) + NEARBY]
             if re.search(kind.unless.encode(), nearby):
                 return False
-        value = (found[1] or b"").decode(errors="replace") if found.re.groups else ""
-        owner, value = self._owner(block, line, found, message, value)
+        value = (match[1] or b"").decode(errors="replace") if match.re.groups else ""
+        owner, value = self._owner(block, line, match, message, value)
         if owner in (None, "other"):
-            self._found.has_others |= owner == "other"
+            self._result.has_others |= owner == "other"
             return False
         if not is_code:
             self._counted[kind.id] = line.number
             if owner == "redis":
                 self._certain.add(kind.id)
-        into = self._codes if is_code else self._found
+        into = self._codes if is_code else self._result
         tallies = into.certain if owner == "redis" else into.unowned
-        tally = _add(tallies, _kind_id(kind.id, value), line)
-        if len(tally.examples) < EXAMPLES:
+        tally = count(tallies, _kind_id(kind.id, value), line)
+        if len(tally.examples) < MAX_EXAMPLES:
             is_place = value and (message.has_place or is_code)
             tally.examples[message, owners.shown_place(value) if is_place else value] = None
         return True
 
     def _owner(
-        self, block: Block, line: Line, found: re.Match[bytes], message: Message, value: str
+        self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
     ) -> tuple[owners.Owner | None, str]:
-        """Return whose error a message is, if any, and its value, which a property may supply."""
+        """Return whose error a message is (None if it is no error), and its address or value."""
         if message.origin == "messages":
             return "redis", value
         place = value.rstrip(".:)]}\\") if message.has_place else ""
@@ -153,8 +276,7 @@ class _Scanner:
             return owner, place
         if not owners.is_error(line.before, line.after):
             return None, value
-        following = found.start() + len(line.after) + 1
-        error = owners.record(line.before + line.after, block.text[following : following + AHEAD])
+        error = owners.record(line.before + line.after, line.following)
         if message.origin == "generic":
             stack = message.kind.stack.encode()
             is_ours = re.search(stack, error) if stack else owners.of_error(error, "") == "redis"
@@ -162,56 +284,94 @@ class _Scanner:
         if not place and (message.has_place or message.origin == "codes"):
             place = owners.place_in(error)
         owner = owners.of_place(place, self._target)
-        return owners.of_error(error, place) if owner == "unknown" else owner, place
+        if owner == "unknown":
+            owner = owners.of_error(error, place)
+        if owner == "unknown" and message.origin == "codes" and line.number <= self._foreign_until:
+            return "other", place
+        if owner == "unknown":
+            start = match.start() - len(line.before)
+            preceding = block.text[max(0, start - AHEAD) : start] or text.plain(block.behind)
+            owner = owners.of_neighbours(error, preceding, line.following)
+        if owner == "other":
+            self._foreign_until = line.number + error.count(b"\n")
+        return owner, place
 
     def _count_unknown(self, line: Line, error: bytes) -> None:
-        unknown = self._found.unknown
+        unknown = self._result.unknown
         gist = owners.gist(error)
-        _add(unknown, gist if gist in unknown or len(unknown) < UNKNOWN_KEPT else "", line)
+        count(unknown, gist if gist in unknown or len(unknown) < MAX_UNKNOWN else "", line)
 
     def result(self) -> Scan:
-        """Return the tallies, without those that repeat a better one of the same error."""
-        found, codes = self._found, self._codes
-        found.certain |= _without(codes.certain, found.certain)
-        found.unowned |= _without(codes.unowned, found.unowned)
-        found.unowned = _without(found.unowned, found.certain)
-        return found
+        """Return the tallies, keeping only the most certain one for each error."""
+        result, codes = self._result, self._codes
+        result.certain |= _without(codes.certain, result.certain)
+        result.unowned |= _without(codes.unowned, result.unowned)
+        result.unowned = _without(result.unowned, result.certain)
+        return result
 
 
 _Match = tuple[re.Match[bytes], Message | None]
 
 
-def _unknown_matches(block: Block, words: frozenset[bytes]) -> Iterator[_Match]:
-    for word, pattern in _UNKNOWN_BY_STEM.items():
-        if word in words:
-            yield from ((found, None) for found in pattern.finditer(block.text))
+def _unexplained(
+    block: Block, patterns: Iterable[re.Pattern[bytes]], explained: set[int]
+) -> list[_Match]:
+    """Return one match for each line whose end offset is not in `explained`."""
+    by_line: dict[int, _Match] = {}
+    for pattern in patterns:
+        for match in pattern.finditer(block.text):
+            end = block.text.find(b"\n", match.start())
+            if end not in explained and match.start() < block.end:
+                by_line.setdefault(end, (match, None))
+    return list(by_line.values())
+
+
+def _introduces(block: Block, line: Line, offset: int, explained: set[int]) -> bool:
+    """Return whether an explained error is within a line's stack trace, or directly after it."""
+    end = block.text.find(b"\n", offset)
+    for _line in range(owners.record(line.before, line.following).count(b"\n") + 1):
+        if end < 0:
+            return False
+        end = block.text.find(b"\n", end + 1)
+        if end in explained or end >= block.end:  # the next block reports the error itself
+            return True
+    return False
 
 
 def _in_lines(
-    block: Block, matches: Iterable[_Match]
+    log: Log, block: Block, matches: Iterable[_Match]
 ) -> Iterator[tuple[Line, re.Match[bytes], Message | None]]:
-    """Yield the matches that begin in the block, in its order; of two, the longer first."""
-    log, number, counted = block.text, block.line, 0
-    for found, message in sorted(matches, key=lambda one: (one[0].start(), -one[0].end())):
-        at = found.start()
-        if at >= block.end:
+    """Yield the matches that begin in the block, in order; at the same offset, the longer first."""
+    content, number, previous = block.text, block.line, 0
+    for match, message in sorted(matches, key=lambda pair: (pair[0].start(), -pair[0].end())):
+        offset = match.start()
+        if offset >= block.end:
             return
-        number += log.count(b"\n", counted, at)
-        counted = at
-        earliest = max(0, at - AHEAD)
-        start, end = log.rfind(b"\n", earliest, at) + 1, log.find(b"\n", at, at + AHEAD)
-        after = log[at : end if end >= 0 else at + AHEAD]
-        yield Line(number, log[start or earliest : at], after), found, message
+        number += content.count(b"\n", previous, offset)
+        previous = offset
+        earliest = offset - AHEAD if offset > AHEAD else 0
+        start = content.rfind(b"\n", earliest, offset) + 1 or earliest
+        after, _break, following = content[offset : offset + AHEAD].partition(b"\n")
+        yield Line(log, number, content[start:offset], after, following), match, message
 
 
-def _add(tallies: dict[str, Tally], name: str, line: Line) -> Tally:
-    tally = tallies.get(name)
-    if tally is None:
-        tally = tallies[name] = Tally(line, line)
-    elif tally.last.number != line.number:
-        tally.count += 1
-        tally.last = line
-    return tally
+def _by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
+    """Return the lines of each process, by their index in the text."""
+    groups: dict[bytes, dict[int, bytes]] = {}
+    for index, line in enumerate(content.split(b"\n")):
+        groups.setdefault(owners.prefix_of(line), {})[index] = line
+    return groups
+
+
+def _reporting(success: re.Pattern[bytes], lines: Iterable[Line]) -> list[Line]:
+    return [
+        line for line in lines if success.search(line.before) and not _NEGATION.search(line.before)
+    ]
+
+
+def _latest(known: Line | None, newest_first: Iterable[Line]) -> Line | None:
+    line = next(iter(newest_first), None)
+    return known if line is None or (known and known.is_after(line)) else line
 
 
 def _without(tallies: Mapping[str, Tally], better: Mapping[str, Tally]) -> dict[str, Tally]:

@@ -1,0 +1,120 @@
+"""Reads the state of a server that the errors in a log are compared with."""
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from sturdis import providers, replies
+from sturdis.bullmq.queues import WORKERS_WAIT_IN
+from sturdis.doctor.catalog import Trait, ids_with
+from sturdis.doctor.diagnosis import Diagnoses
+from sturdis.doctor.logs import clients
+from sturdis.doctor.logs.confirm import ServerNow
+from sturdis.errors import AccessError, ClusterError, TargetError
+from sturdis.reach.server import reach
+from sturdis.redis.client import LINK_SECONDS, Link
+from sturdis.replies import Reply
+from sturdis.spec import Spec
+from sturdis.target import ClusterRequest, TargetRequest
+
+SETTINGS = ("timeout", "bind", "port")
+
+ACL_ENTRIES = 32
+
+_STOPPED_WORKERS = {
+    "clients.denied",
+    *ids_with(Trait.STOPS_WRITES),
+    *(ids_with(Trait.CURED_BY_FETCH) - ids_with(Trait.ONLY_DELAYS)),
+}
+
+
+def server_now(
+    target: TargetRequest | ClusterRequest | str | None, spec: Spec | None, diagnoses: Diagnoses
+) -> ServerNow | None:
+    """Return the state of a server that doctor has just examined; None if it does not answer."""
+    with (
+        suppress(TargetError, AccessError, ClusterError),
+        reach(target, spec, reads_only=True) as server,
+        Link(server.address, life_seconds=LINK_SECONDS) as link,
+    ):
+        info: dict[str, str] = {}
+        for reply in link.call_all([("INFO",), ("INFO", "commandstats")]):
+            if isinstance(reply, bytes):
+                info.update(replies.parse(replies.text(reply)))
+        now, workers = time.time(), _workers(link, diagnoses)
+        if server.kind == "cluster":  # one node says nothing about the others
+            info, workers = {"cluster_enabled": "1"}, None
+        settings: dict[str, str] = {}
+        for reply in link.call_all([("CONFIG", "GET", name) for name in SETTINGS]):
+            settings.update((name, replies.text(value)) for name, value in _pairs(reply).items())
+        libraries = "".join(f"{worker.get('lib-name')}/" for worker in workers or ())
+        ages = tuple(replies.number(worker, "age") for worker in workers or ())
+        return ServerNow(
+            info,
+            server.commands,
+            now,
+            port=server.address.port,
+            has_tls=server.address.tls is not None,
+            has_password=server.address.password is not None,
+            settings=settings,
+            provider=providers.of(server.address, info),
+            worker_ages=None if workers is None else ages,
+            clients=frozenset(clients.named_in(libraries.lower().encode())),
+            failed_logins=_failed_logins(link) if replies.errors(info, "WRONGPASS") else {},
+            has_stopped_workers=any(
+                finding.id in _STOPPED_WORKERS and finding.is_wrong_now
+                for finding in diagnoses.found
+            ),
+        )
+    return None
+
+
+def _workers(link: Link, diagnoses: Diagnoses) -> list[Mapping[str, str]] | None:
+    """Return the CLIENT LIST fields of each worker's connection; None if that is refused."""
+    reply = link.call("CLIENT", "LIST")
+    if not isinstance(reply, bytes):
+        return None
+    names = {name for queue in diagnoses.queues for name in queue.worker_names}
+    workers: list[Mapping[str, str]] = []
+    for line in replies.text(reply).splitlines():
+        fields = replies.parts(line, between=" ")
+        is_named = fields.get("name", "").partition(":w:")[0] in names
+        if is_named or fields.get("cmd", "").lower() in WORKERS_WAIT_IN:
+            workers.append(fields)
+    return workers
+
+
+def _failed_logins(link: Link) -> dict[str, float]:
+    """Return the seconds since the last failed login, by reason.
+
+    User names are not kept: an unknown one may be a password in the wrong place.
+    """
+    entries, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
+    ages: dict[str, float] = {}
+    if not isinstance(entries, tuple) or not isinstance(users, tuple):
+        return ages
+    for entry in entries:  # the newest first
+        fields = {name: replies.text(value) for name, value in _pairs(entry).items()}
+        if fields.get("reason") != "auth":
+            continue
+        if reason := _login_failure(link, fields.get("username", ""), replies.texts(users)):
+            with suppress(ValueError):
+                ages.setdefault(reason, float(fields.get("age-seconds", "")))
+    return ages
+
+
+def _login_failure(link: Link, user: str, users: Sequence[str]) -> str | None:
+    if user not in users:
+        return "unknown_user"
+    if user == "default" and len(users) > 1:
+        return "default_user"
+    flags = _pairs(link.call("ACL", "GETUSER", user)).get("flags")
+    if flags is None:
+        return None
+    return "disabled_user" if "off" in replies.texts(flags) else "known_user"
+
+
+def _pairs(reply: Reply) -> dict[str, Reply]:
+    if not isinstance(reply, tuple):
+        return {}
+    return dict(zip(map(replies.text, reply[::2]), reply[1::2], strict=False))

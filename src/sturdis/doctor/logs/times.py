@@ -1,0 +1,113 @@
+"""Parses the timestamps of log lines."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from msgspec import Struct
+
+MAX_ZONE_OFFSET = 14 * 3600
+"""Seconds by which a local time can differ from UTC."""
+
+MAX_CLOCK_SKEW = 120
+"""Seconds by which a log's clock may be ahead before its times are distrusted."""
+
+
+class Time(Struct, frozen=True):
+    """The timestamp of a line."""
+
+    text: str
+    epoch: float | None = None
+    """Whole seconds since the epoch; None if the line has no date or no time zone."""
+    readings: tuple[float, ...] = ()
+    """Seconds since the epoch, with a missing zone taken as UTC. Empty without a full date.
+    01/02/2026 has two readings, the likelier first."""
+
+    def since(self, other: "Time | None") -> float | None:
+        """Return the seconds from `other` to this time; None if they cannot be compared."""
+        if not (other and self.readings and other.readings):
+            return None
+        if (self.epoch is None) != (other.epoch is None):
+            return None
+        return min((own - theirs for own in self.readings for theirs in other.readings), key=abs)
+
+    def age(self, now: float) -> tuple[float, float] | None:
+        """Return the least and the greatest possible age in seconds; None if it is unknown."""
+        margin = MAX_ZONE_OFFSET if self.epoch is None else 0
+        ages = [now - time for time in self.readings if time <= now + margin + MAX_CLOCK_SKEW]
+        return (max(0, min(ages) - margin), max(ages) + margin) if ages else None
+
+
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH = f"(?:{'|'.join(_MONTHS)})"
+_DATE = (
+    rf"\d{{4}}[-/]\d\d[-/]\d\d|\d\d?[-/.]\d\d?[-/.]\d{{4}}|\d\d?[ /-]{_MONTH}(?:[ /-]\d{{4}})?"
+    rf"|{_MONTH} +\d\d?(?:,? \d{{4}})?"
+)
+TIMESTAMP = re.compile(
+    rf"(?<![\w:])(?:(?P<date>{_DATE})(?:[t:]|,? +(?:@ )?))?(?P<clock>\d\d?:\d\d:\d\d)"
+    r"(?P<fraction>[.,]\d+)?(?:\s?(?P<half>[ap]m)\b)?"
+    r"(?: ?(?:(?:utc|gmt)?(?P<offset>[+-]\d\d:?\d\d)|(?P<utc>z|utc|gmt)\b(?![+-]\d)))?",
+    re.IGNORECASE,
+)
+_JSON_FIELD = re.compile(
+    r'"(?:@?timestamp|time|ts|__realtime_timestamp)\\?" ?: ?\\?"?'
+    r'(?:(?P<epoch>1\d{9})|(?P<text>[^"]+))'
+)
+_LEADING_EPOCH = re.compile(r"\[?(1\d{9})(?:\.?(\d{3})\d{0,6})?\b")
+
+
+def time_of(before: bytes, after: bytes = b"") -> Time | None:
+    """Return a line's time, from its lower-case text before and after a message; None if absent.
+
+    After the message only a JSON field counts, since any other time there is part of the error.
+    """
+    head = before.decode(errors="replace")
+    if epoch := _LEADING_EPOCH.match(head):
+        return _in_utc(float(f"{epoch[1]}.{epoch[2] or 0}"))
+    field = _JSON_FIELD.search(head)
+    # A time in front of JSON is the logger's. One inside may be a job's `timestamp`.
+    match = TIMESTAMP.search(head.partition("{")[0])
+    if not match and "{" in head:
+        field = field or _JSON_FIELD.search(after.decode(errors="replace"))
+        if field and field["epoch"]:
+            return _in_utc(float(field["epoch"]))
+        match = (TIMESTAMP.search(field["text"]) if field else None) or TIMESTAMP.search(head)
+    return _parsed(match) if match else None
+
+
+def _parsed(match: re.Match[str]) -> Time:
+    hour, minute, second = map(int, match["clock"].split(":"))
+    if match["half"]:
+        hour = hour % 12 + (12 if match["half"] == "pm" else 0)
+    clock = f"{hour:02}:{minute:02}:{second:02}{match['fraction'] or ''}{match['offset'] or 'Z'}"
+    readings = []
+    for year, month, day in _dates(match["date"] or ""):
+        with suppress(ValueError):
+            readings.append(
+                datetime.fromisoformat(f"{year}-{month:02}-{day:02} {clock}").timestamp()
+            )
+    if len(readings) == 1 and (match["offset"] or match["utc"]):
+        with suppress(ValueError, OverflowError):
+            return _in_utc(readings[0])
+    written = re.sub(r"(?<=\d)t", " ", match.string[match.start() : match.end("clock")]).title()
+    return Time(f"{written} {(match['half'] or '').upper()}".strip(), None, tuple(readings))
+
+
+def _dates(date: str) -> list[tuple[int, int, int]]:
+    """Return each year, month and day that a written date may mean."""
+    if not re.search(r"\d{4}", date):
+        return []
+    numbers = [int(number) for number in re.findall(r"\d+", date)]
+    if month := re.search(_MONTH, date):
+        return [(numbers[1], _MONTHS.index(month[0]) + 1, numbers[0])]
+    first, second, third = numbers
+    if date[:4].isdecimal():
+        return [(first, second, third)]
+    if "." in date or first == second:
+        return [(third, second, first)]
+    return [(third, first, second), (third, second, first)]
+
+
+def _in_utc(epoch: float) -> Time:
+    return Time(f"{datetime.fromtimestamp(epoch, UTC):%Y-%m-%d %H:%M:%S} UTC", epoch // 1, (epoch,))
