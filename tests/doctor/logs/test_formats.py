@@ -98,6 +98,7 @@ EXPORTS = {
     "array": lambda entries: json.dumps(
         [{"textPayload": text, "timestamp": iso(at)} for at, text in entries], indent=2
     ),
+    "pasted": lambda entries: f"```json\n{EXPORTS['array'](entries)}\n```",
     "wrapped": lambda entries: json.dumps(
         {"events": [{"message": text, "timestamp": (START + at) * 1000} for at, text in entries]}
     ),

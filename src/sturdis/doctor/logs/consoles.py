@@ -30,6 +30,10 @@ _TIME_KEYS = (
     "timestamp", "timestampinms", "time", "ts", "date", "datetime", "dt", "timegenerated",
     "timegeneratedutc", "timeutc",
 )  # fmt: skip
+_ERROR_KEYS = (
+    "err", "error", "exception", "reason", "failedreason", "errmessage", "errormessage", "stack",
+    "stacktrace", "errstack", "errorstack",
+)  # fmt: skip
 _PROCESS_KEYS = ("service", "servicename", "container", "containername", "logstreamname", "pod")
 _NESTED_KEYS = ("jsonpayload", "attributes", "source", "fields", "content")
 """Keys under which Google Cloud, Datadog and Elasticsearch put the application's own fields."""
@@ -37,6 +41,10 @@ _NESTED_KEYS = ("jsonpayload", "attributes", "source", "fields", "content")
 _JSON_DOCUMENT = re.compile(
     rb'\s*(?:\[\s*[\[{\]]|\[\s*"|\{\s*\n|\{[^\n]{0,500}?"\s*:\s*\[\s*[\[{\]])'
 )
+
+_JSON_LINES = re.compile(rb'\s*\{.*\}\s*\n\{"')
+_PASTED = re.compile(rb"^(?:```|//).*", re.MULTILINE)
+"""Code fences and comments around JSON that was copied from a ticket."""
 
 Entries = list[tuple[int, str]]
 """The text of each entry, with its position in the file."""
@@ -47,7 +55,8 @@ def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]
     chunks = text.in_utf8(iter(content))
     head = next(chunks, b"")
     sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE)[:ORDER_SAMPLE]
-    is_json, header = _JSON_DOCUMENT.match(head), _csv_header(sample)
+    is_json = _JSON_DOCUMENT.match(_PASTED.sub(b"", head)) and not _JSON_LINES.match(head)
+    header = _csv_header(sample)
     if not (is_json or header or _is_newest_first(sample)):
         return Log(name), chain([head], chunks)
     parts, size = [head], len(head)
@@ -56,7 +65,9 @@ def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]
         size += len(chunk)
         if size > MAX_BYTES:
             return Log(name, is_unconverted=True), chain(parts, chunks)
-    whole = b"".join(parts).decode(errors="replace")
+    whole = (_PASTED.sub(b"", b"".join(parts)) if is_json else b"".join(parts)).decode(
+        errors="replace"
+    )
     try:
         if is_json and (entries := _json_entries(whole)) is not None:
             return _in_order(Log(name, unit="entry"), entries)
@@ -203,7 +214,7 @@ def fields_of(record: Mapping[str, object]) -> dict[str, object]:
 def message_of(fields: Mapping[str, object]) -> str:
     """Return an entry's message, followed by its error and stack trace if those are separate."""
     message = first_of(fields, MESSAGE_KEYS).rstrip()
-    for key in ("err", "error", "exception", "reason", "failedreason", "stack", "stacktrace"):
+    for key in _ERROR_KEYS:
         error = fields.get(key)
         if isinstance(error, dict):
             error = first_of(error, ("stack", "message", "code"))

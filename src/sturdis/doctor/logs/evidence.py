@@ -94,11 +94,11 @@ def _history(tally: Tally, server: ServerNow) -> Iterator[str]:
     elif server.started_during(tally):
         yield "restarted"
     # A restart resets the counters, so a zero only counts for errors after it.
-    if replies.number(server.info, "evicted_keys"):
+    evicted = replies.number(server.info, "evicted_keys")
+    may_evict = server.info.get("maxmemory_policy") != "noeviction"
+    if evicted and may_evict:
         yield "evicted"
-    elif "evicted_keys" in server.info and (
-        was_up or server.info.get("maxmemory_policy") == "noeviction"
-    ):
+    elif server.info.get("evicted_keys") == "0" and (was_up or not may_evict):
         yield "no_evictions"
     has_statistics = any(name.startswith("cmdstat_") for name in server.info)
     if was_up and has_statistics and not replies.calls(server.info, "flushall", "flushdb"):

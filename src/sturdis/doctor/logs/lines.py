@@ -11,8 +11,9 @@ from sturdis.doctor.logs.times import Time, time_of
 if TYPE_CHECKING:
     from sturdis.doctor.logs.kinds import Message
 
-FULLY_TIMED, TIMED_EVERY = 300, 101
-"""For speed, a tally parses the times of its first lines, one in `TIMED_EVERY`, and its last."""
+FULLY_TIMED, TIMED_EVERY = 300, 1009
+"""For speed, a tally parses the times of its first lines, one in `TIMED_EVERY`, and its last.
+It also parses a line that begins in a new way, which may be that of another process."""
 
 MAX_PROCESSES = 50
 
@@ -107,6 +108,7 @@ class Tally:
         self.examples: dict[tuple[Message, str], None] = {}
         """Messages of the table, each with its address or number masked for printing."""
         self._added = line
+        self._beginnings: set[bytes] = set()
 
     def add(self, line: Line) -> None:
         """Count a line, unless it was just counted."""
@@ -114,7 +116,11 @@ class Tally:
             return
         self.count += 1
         self._added = line
-        if self.count <= FULLY_TIMED or self.count % TIMED_EVERY == 0:
+        beginning = line.before[:12]
+        if beginning not in self._beginnings and len(self._beginnings) < FULLY_TIMED:
+            self._beginnings.add(beginning)
+            self.settle()
+        elif self.count <= FULLY_TIMED or self.count % TIMED_EVERY == 0:
             self.settle()
 
     def settle(self) -> None:

@@ -34,6 +34,10 @@ _UNKNOWN_BY_STEM = {
     text.stems(word).strip(): label for word, label in owners.UNKNOWN_ERRORS.items()
 }
 
+_HINTS_BY_STEMS = {
+    frozenset(text.stems(words).split()): hint for words, hint in unlisted.HINTS.items()
+}
+
 _COMPLETED = re.compile(
     rb"\bjob\b.{0,60}\b(?:completed|finished|succeeded|processed|done)\b"
     rb"|\b(?:completed|finished|processed) (?:job|execution)\b"
@@ -122,7 +126,7 @@ def _index() -> tuple[Mapping[bytes, list[Message]], frozenset[bytes]]:
     for message in kinds.messages():
         by_stem.setdefault(max(sorted(message.stems), key=len), []).append(message)
     return by_stem, frozenset(_UNKNOWN_BY_STEM).union(
-        *(message.stems for message in kinds.messages())
+        *_HINTS_BY_STEMS, *(message.stems for message in kinds.messages())
     )
 
 
@@ -135,6 +139,8 @@ class _Scanner:
         """The last line in which each kind was counted; a line may have several of its messages."""
         self._certain: set[str] = set()
         """The kinds that have a message which is certainly of Redis."""
+        self._repeats: dict[tuple[Message, bytes], Tally] = {}
+        """The tally for each matched text that needs no context. An outage repeats few texts."""
         self._foreign_until = 0
         """The last line of the latest error of another service, with its properties."""
         self._grouped = 0
@@ -172,7 +178,8 @@ class _Scanner:
         for line, match, _none in _in_lines(log, block, _unexplained(block, labels, explained)):
             explained.add(block.text.find(b"\n", match.start()))
             self._count_unknown(line, line.after[len(match[0]) :])
-        hints = [hint for stem, hint in unlisted.HINTS.items() if stem in stems]
+        hints = [hint for stem, hint in unlisted.CLASS_HINTS.items() if stem in stems]
+        hints += [hint for needed, hint in _HINTS_BY_STEMS.items() if needed <= words]
         if block.is_binary:
             log.has_binary = True
         elif candidates := _unexplained(block, hints, explained):
@@ -244,6 +251,10 @@ class _Scanner:
         kind, is_code = message.kind, message.origin == "codes"
         if self._counted.get(kind.id) == line.number:
             return True
+        if tally := self._repeats.get((message, match[0])):
+            self._counted[kind.id] = line.number
+            tally.add(line)
+            return True
         if kind.unless:
             nearby = line.before[-NEARBY:] + line.after[: len(match[0]) + NEARBY]
             if re.search(kind.unless.encode(), nearby):
@@ -263,7 +274,17 @@ class _Scanner:
         if len(tally.examples) < MAX_EXAMPLES:
             is_place = value and (message.has_place or is_code)
             tally.examples[message, owners.shown_place(value) if is_place else value] = None
+        if len(self._repeats) < MAX_SIGNATURES and self._needs_no_context(message, match, value):
+            self._repeats[message, match[0]] = tally
         return True
+
+    def _needs_no_context(self, message: Message, match: re.Match[bytes], place: str) -> bool:
+        """Return whether the matched text alone shows that an error is about Redis."""
+        if message.kind.unless:
+            return False
+        has_own_place = message.has_place and bool(match[1])
+        is_at_redis = has_own_place and owners.of_place(place, self._target) == "redis"
+        return is_at_redis or message.origin == "messages"
 
     def _owner(
         self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
@@ -351,7 +372,10 @@ def _in_lines(
         previous = offset
         earliest = offset - AHEAD if offset > AHEAD else 0
         start = content.rfind(b"\n", earliest, offset) + 1 or earliest
-        after, _break, following = content[offset : offset + AHEAD].partition(b"\n")
+        end = content.find(b"\n", offset, offset + AHEAD)
+        if end < 0:
+            end = offset + AHEAD
+        after, following = content[offset:end], content[end + 1 : offset + AHEAD]
         yield Line(log, number, content[start:offset], after, following), match, message
 
 

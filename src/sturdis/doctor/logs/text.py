@@ -92,7 +92,9 @@ def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 def plain(raw: bytes) -> bytes:
     """Return text in lower case, with spaces for colour codes, escapes and HTML entities."""
-    text = _COLOUR.sub(b" ", raw.translate(_NORMALIZED))
+    text = raw.translate(_NORMALIZED)
+    if b"[" in text:
+        text = _COLOUR.sub(b" ", text)
     if b"\\" in text:
         text = _ESCAPE.sub(b" ", text)
     return _ENTITY.sub(b" ", text) if b"&" in text else text

@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -57,6 +58,7 @@ _JSON_FIELD = re.compile(
 _LEADING_EPOCH = re.compile(r"\[?(1\d{9})(?:\.?(\d{3})\d{0,6})?\b")
 
 
+@lru_cache(maxsize=32)
 def time_of(before: bytes, after: bytes = b"") -> Time | None:
     """Return a line's time, from its lower-case text before and after a message; None if absent.
 

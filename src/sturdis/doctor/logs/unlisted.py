@@ -14,22 +14,25 @@ from sturdis.redaction import without_passwords
 Thrower = Literal["bullmq", "client", "application"]
 
 HINTS = {
-    b"rror": re.compile(rb"error"),
-    b" rr ": re.compile(rb"err\b"),
-    b" il ": re.compile(rb"failed"),
-    b" tl ": re.compile(rb"fatal"),
-    b"xption": re.compile(rb"exception"),
-    b"unhnl": re.compile(rb"unhandled"),
-    b" ritil ": re.compile(rb"critical"),
-    b" pni ": re.compile(rb"panic"),
-    b" kill ": re.compile(rb"killed"),
-    b" xit ": re.compile(rb"exited with"),
-    b" unl ": re.compile(rb"unable to"),
-    b" oul ": re.compile(rb"could not"),
-    b" nnot ": re.compile(rb"cannot"),
-    b" lvl ": re.compile(rb'vel\\?": ?[56]0'),
+    b"err": re.compile(rb"err\b"),
+    b"failed": re.compile(rb"failed"),
+    b"fatal": re.compile(rb"fatal"),
+    b"unhandled": re.compile(rb"unhandled"),
+    b"unhandledrejection": re.compile(rb"unhandled"),
+    b"critical": re.compile(rb"critical"),
+    b"panic": re.compile(rb"panic"),
+    b"killed": re.compile(rb"killed"),
+    b"oomkilled": re.compile(rb"oomkilled"),
+    b"exited with": re.compile(rb"exited with"),
+    b"unable to": re.compile(rb"unable to"),
+    b"could not": re.compile(rb"could not"),
+    b"cannot": re.compile(rb"cannot"),
+    b"level": re.compile(rb'vel\\?": ?[56]0'),
 }
-"""Fast patterns for possible errors. Each runs only if a block's `text.stems` contain its key."""
+"""Fast patterns for possible errors. Each runs only on a block that has the words of its key."""
+
+CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
+"""Fast patterns for the names of error classes, by the end of such a name's `text.stems`."""
 
 MAX_TRACE_LINES = 30
 
