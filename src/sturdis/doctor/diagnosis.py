@@ -16,7 +16,7 @@ from sturdis.report import Finding, Severity
 from sturdis.units import printable
 
 RANKS = tuple(Severity)
-"""The worst first."""
+"""The severities, the worst first."""
 
 FORMER_IDS: Mapping[str, tuple[str, ...]] = {
     name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
@@ -36,7 +36,7 @@ class Diagnosis(Struct, frozen=True):
     """One problem."""
 
     id: str
-    """Listed in docs/findings.md; that of the check of `verify` which finds the same problem."""
+    """Listed in docs/findings.md. A check of `verify` for the same problem has the same id."""
     severity: Severity
     what: str
     seen: str
@@ -46,21 +46,21 @@ class Diagnosis(Struct, frozen=True):
     do: str
     """What to type next."""
     node: str = ""
-    """The master of a Redis Cluster that has the problem, as HOST:PORT; empty: no single one."""
+    """HOST:PORT of the affected Redis Cluster master; empty if not specific to one."""
     queue: str = ""
-    """The name of the queue that has the problem, without its prefix; empty: no single one."""
+    """The affected queue's name, without its prefix; empty if not specific to one."""
     since: float | None = None
-    """Since when the problem holds, in seconds since the epoch; None: unknown."""
+    """When the problem began, in seconds since the epoch; None if unknown."""
     prefix: str | None = None
-    """That of the queue; None: there is no queue, or its prefix is not known."""
+    """The queue's key prefix; None if there is no queue, or its prefix is unknown."""
     db: int | None = None
-    """The database of the queue; None: that of the target."""
+    """The queue's database number; None for the target's own database."""
     now: bool | None = None
     """Overrides `is_wrong_now`; None: severity and id decide."""
     kind: str = ""
-    """Its name in `queues check`, if that finds it too."""
+    """The problem's name in `queues check`; empty if that command does not find it."""
     subjects: tuple[str, ...] = ()
-    """What has the problem within its queue, such as `job digest`. To `watch`, each is news."""
+    """The affected parts of the queue, such as `job digest`. `watch` reports each new one."""
     job_names: tuple[str, ...] = ()
     """The exact names of the jobs that fail; empty: they may have any name."""
     is_over: bool = False
@@ -79,7 +79,7 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def place(self) -> str:
-        """Its queue for people, with prefix and database; empty: it has none."""
+        """The queue's display name, with prefix and database; empty if there is no queue."""
         if self.prefix is None:
             return printable(self.queue)
         return str(Queue(self.prefix, self.queue, self.db))
@@ -90,7 +90,7 @@ class Diagnosis(Struct, frozen=True):
         return self.id, *self.former_ids, *([self.kind] if self.kind else [])
 
     def about(self, queue: Queue) -> "Diagnosis":
-        """Return it as a problem of a queue."""
+        """Return a copy that is attributed to `queue`."""
         return replace(self, queue=queue.name, prefix=queue.prefix, db=queue.db)
 
     @property
@@ -117,16 +117,16 @@ class Diagnoses(Struct, frozen=True):
     unseen: Sequence[Unseen]
     """Why some facts are missing."""
     notes: Sequence[str] = ()
-    """What was read, and what is odd but may be intended."""
+    """Remarks on the examination's scope, and on unusual states that may be intended."""
 
     passed: Sequence[Finding] = ()
     """The checks of `verify` that passed."""
     coverage: Coverage | None = None
-    """How much the search for queues has seen; None: the target is a data folder."""
+    """How complete the search for queues was; None if no server was examined."""
     accepted: Sequence[Diagnosis] = ()
     """The problems that the user has accepted. They are not in `found`, and set no status."""
     accepted_unseen: Sequence[Unseen] = ()
-    """The same for `unseen`."""
+    """The gaps that the user has accepted. They are not in `unseen`."""
     next_steps: Sequence[str] = ()
     """What to try if jobs are stuck although nothing is wrong now."""
     queues: Sequence[Queue] = ()
@@ -137,7 +137,7 @@ class Diagnoses(Struct, frozen=True):
     @property
     def is_wrong_now(self) -> bool:
         """Whether a problem that is not accepted stops jobs, or has deleted some."""
-        return any(one.is_wrong_now for one in self.found)
+        return any(diagnosis.is_wrong_now for diagnosis in self.found)
 
     @property
     def exit_status(self) -> int:
@@ -189,31 +189,31 @@ def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
 
 
 def ids_of(unseen: Unseen) -> tuple[str, ...]:
-    """Return the names by which something that could not be seen is accepted."""
+    """Return the ids by which `--ignore` accepts a gap in the examination."""
     return unseen.ids or (OTHER,)
 
 
 def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
-    """Return the result with what the rules accept moved to `accepted` and `accepted_unseen`.
+    """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
 
-    A reason that hides several things stays in `unseen`, with the ids that are not accepted.
+    A gap with several ids stays in `unseen` with those that no rule matches.
     """
-    found, accepted = [], list(result.accepted)
-    for one in result.found:
-        if rules.accept(one.ids, one.queue, one.prefix):
-            accepted.append(one)
+    remaining, accepted = [], list(result.accepted)
+    for diagnosis in result.found:
+        if rules.accept(diagnosis.ids, diagnosis.queue, diagnosis.prefix):
+            accepted.append(diagnosis)
         else:
-            found.append(one)
+            remaining.append(diagnosis)
     unseen, accepted_unseen = [], list(result.accepted_unseen)
     for missing in result.unseen:
-        known = tuple(name for name in ids_of(missing) if rules.accept_unseen(name))
-        if known:
-            accepted_unseen.append(Unseen(missing.reason, known))
-        if left := tuple(name for name in ids_of(missing) if name not in known):
-            unseen.append(Unseen(missing.reason, left))
+        accepted_ids = tuple(name for name in ids_of(missing) if rules.accept_unseen(name))
+        if accepted_ids:
+            accepted_unseen.append(Unseen(missing.reason, accepted_ids))
+        if remaining_ids := tuple(name for name in ids_of(missing) if name not in accepted_ids):
+            unseen.append(Unseen(missing.reason, remaining_ids))
     return replace(
         result,
-        found=tuple(found),
+        found=tuple(remaining),
         unseen=tuple(unseen),
         accepted=tuple(accepted),
         accepted_unseen=tuple(accepted_unseen),

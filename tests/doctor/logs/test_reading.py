@@ -1,4 +1,4 @@
-"""Logs as they come: their forms, whose errors they hold, and what of them is shown."""
+"""Finding known errors in a log: line formats, attribution to Redis, and masking."""
 
 import json
 import tracemalloc
@@ -26,7 +26,7 @@ def judged(log: str | bytes):
 
 
 def ids(log: str | bytes) -> list[str]:
-    return [one.id.removeprefix("logs.") for one in judged(log).found]
+    return [finding.id.removeprefix("logs.") for finding in judged(log).found]
 
 
 @pytest.mark.parametrize(
@@ -47,10 +47,10 @@ def ids(log: str | bytes) -> list[str]:
         pytest.param("x" * 200_000 + " " + READONLY, id="long line"),
     ],
 )
-def test_an_error_is_counted_once_in_any_form(log):
-    (found,) = judged(log).found
-    assert found.id == "logs.readonly"
-    assert "once" in found.seen
+def test_counts_an_error_once_in_any_format(log):
+    (finding,) = judged(log).found
+    assert finding.id == "logs.readonly"
+    assert "once" in finding.seen
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_an_error_is_counted_once_in_any_form(log):
         ("Eviction policy is volatile-lru\nMissing lock for job 1", ["lock_lost", "eviction"]),
     ],
 )  # fmt: skip
-def test_the_cause_comes_first(log, expected):
+def test_ranks_causes_before_symptoms(log, expected):
     assert ids(log) == expected
 
 
@@ -116,15 +116,15 @@ def test_does_not_blame_redis_for_other_lines(log):
     assert {gap.ids for gap in result.unseen} <= {("logs.other",)}
 
 
-def test_an_error_that_names_no_service_is_not_claimed_to_be_of_redis():
-    (found,) = judged(RESET).found
-    assert found.why.startswith("These lines name no service")
+def test_marks_errors_without_a_service_as_uncertain():
+    (finding,) = judged(RESET).found
+    assert finding.why.startswith("These lines name no service")
     beside_a_database = judged(f"{RESET}\nError: connect ECONNREFUSED 10.0.0.1:5432")
     assert not beside_a_database.found
     assert "read ECONNRESET" in beside_a_database.unseen[0].reason
 
 
-def test_the_targets_port_makes_an_error_ours():
+def test_attributes_errors_at_the_target_port_to_redis():
     log = b"Error: connect ECONNREFUSED 10.0.0.1:4000"
     assert not scan([log]).certain
     assert list(scan([log], ("cache", 4000)).certain) == ["refused"]
@@ -141,11 +141,11 @@ def test_the_targets_port_makes_an_error_ours():
     ],
 )
 def test_a_finding_has_its_count_and_times(form, shown, since):
-    (found,) = judged("".join(f"{form.format(n)} {READONLY}\n" for n in (1, 2, 3))).found
+    (finding,) = judged("".join(f"{form.format(n)} {READONLY}\n" for n in (1, 2, 3))).found
     assert (
-        f"3 times, first at {shown} (line 1), last at {shown.replace(':01', ':03')}" in found.seen
+        f"3 times, first at {shown} (line 1), last at {shown.replace(':01', ':03')}" in finding.seen
     )
-    assert found.since == since
+    assert finding.since == since
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_passwords_and_job_data_are_not_shown(log):
     assert "hunter" not in repr(result)
 
 
-def test_unknown_errors_of_redis_are_listed_and_are_no_pass():
+def test_unknown_redis_errors_are_undetermined():
     result = judged("ReplyError: ERR the moon is full\n" * 2 + "TypeError: x is undefined")
     unknown, _of_application = result.unseen
     assert '"err the moon is full": 2 times' in unknown.reason
@@ -183,16 +183,16 @@ def test_unknown_errors_of_redis_are_listed_and_are_no_pass():
 @given(
     st.integers(text.BLOCK - 150, text.BLOCK + 10), st.sampled_from("\n "), st.integers(999, 99999)
 )
-def test_the_end_of_a_block_changes_nothing(offset, gap, size):
+def test_finds_errors_across_block_boundaries(offset, gap, size):
     error = "Error: read ECONNRESET\n    at Socket (/node_modules/ioredis/built/Redis.js:1:1)\n"
     log = ("x" * offset + gap + error + "y\n" * 9000).encode()
-    found = scan(log[at : at + size] for at in range(0, len(log), size))
-    tally = found.certain["reset"]
+    result = scan(log[at : at + size] for at in range(0, len(log), size))
+    tally = result.certain["reset"]
     assert (tally.count, tally.first.number) == (1, 1 + (gap == "\n"))
-    assert found.lines == log.count(b"\n")
+    assert result.lines == log.count(b"\n")
 
 
-def test_memory_does_not_grow_with_a_log_or_its_line():
+def test_memory_is_bounded_for_long_lines():
     scan([READONLY.encode()])
     tracemalloc.start()
     try:
@@ -204,13 +204,13 @@ def test_memory_does_not_grow_with_a_log_or_its_line():
 
 
 @pytest.mark.parametrize("end", ['"', '")'])
-def test_a_line_of_a_script_that_node_prints_is_no_error(end):
+def test_ignores_lua_source_printed_by_node(end):
     source = f"""        '        "job stalled more than allowable limit{end}\\n' +"""
     assert ids(f"{READONLY}\n{source}") == ["readonly"]
     assert ids("  stack: 'Error: job stalled more than allowable limit\\n' +") == ["stalled"]
 
 
-def test_a_name_that_fails_at_times_points_to_a_restarting_server():
-    (found,) = judged("Redis error: getaddrinfo ENOTFOUND cache").found
-    assert "OOMKilled" in found.do
-    assert "run sturdis doctor " in found.do
+def test_dns_advice_mentions_server_restarts():
+    (finding,) = judged("Redis error: getaddrinfo ENOTFOUND cache").found
+    assert "OOMKilled" in finding.do
+    assert "run sturdis doctor " in finding.do

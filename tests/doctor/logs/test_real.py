@@ -29,12 +29,12 @@ def judged(log: str):
 
 
 def ids(log: str) -> list[str]:
-    return [one.id.removeprefix("logs.") for one in judged(log).found]
+    return [finding.id.removeprefix("logs.") for finding in judged(log).found]
 
 
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
-def test_each_mistake_of_a_node_application_is_named_first_and_its_cure_works(tmp_path):
+def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
     authority = Authority(tmp_path / "ca")
     with (
         start_server(tmp_path / "plain") as plain,
@@ -70,7 +70,7 @@ def test_each_mistake_of_a_node_application_is_named_first_and_its_cure_works(tm
     assert "private-" not in repr(judged(everything))
 
 
-def test_the_errors_of_redis_py_are_known_without_their_first_word(tmp_path):
+def test_recognizes_redis_py_errors(tmp_path):
     def logged(port: int, *command, **options) -> list[str]:
         with (
             redis.Redis(LOOPBACK, port, retry=None, **options) as client,
@@ -98,7 +98,7 @@ def test_the_errors_of_redis_py_are_known_without_their_first_word(tmp_path):
         assert logged(port, "GET", "a") == ["no_password"]
 
 
-def test_the_log_of_a_server_that_does_not_start_says_why(tmp_path):
+def test_explains_failed_server_starts(tmp_path):
     def failed_start(*settings: str) -> str:
         command = [binaries.find_embedded(), "--bind", LOOPBACK, "--dir", tmp_path]
         command += ["--port", str(ports.free_port()), *settings]
@@ -131,7 +131,7 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
     def compared(port: int):
         log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
         result = run.examine([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
-        return result, {one.id: one for one in result.found}
+        return result, {finding.id: finding for finding in result.found}
 
     with start_server(tmp_path, "--maxmemory", "100mb") as server:
         result, found = compared(server.port)
@@ -152,7 +152,7 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
     assert "the server was not examined" in result.unseen[0].reason
 
 
-def test_a_refusal_that_the_log_and_the_server_show_is_one_finding(tmp_path):
+def test_merges_log_and_server_findings(tmp_path):
     with start_server(tmp_path, "--save", "1000 1") as server:
 
         def refusals(*ignore: str) -> list[tuple[str, bool]]:
@@ -162,7 +162,11 @@ def test_a_refusal_that_the_log_and_the_server_show_is_one_finding(tmp_path):
             found = run.examine(
                 [("log", log)], "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore
             )
-            return [(one.id, "in the log" in one.seen) for one in found.found if one.is_wrong_now]
+            return [
+                (finding.id, "in the log" in finding.seen)
+                for finding in found.found
+                if finding.is_wrong_now
+            ]
 
         server.call("CONFIG", "SET", "min-replicas-to-write", 1)
         assert refusals() == [("replicas", True)]
@@ -173,7 +177,7 @@ def test_a_refusal_that_the_log_and_the_server_show_is_one_finding(tmp_path):
         assert refusals() == [("ping", True)]
 
 
-def test_each_finding_that_is_merged_exists():
+def test_merge_table_names_existing_findings():
     documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
     assert findings.ON_SERVER.keys() <= kinds.load().keys()
     names = {name.split()[0] for some in findings.ON_SERVER.values() for name in some}
@@ -186,7 +190,7 @@ def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
         input=READONLY, capture_output=True, text=True, env=with_sturdis(), check=False,
     )  # fmt: skip
     assert piped.returncode == 1
-    assert [one["id"] for one in json.loads(piped.stdout)["findings"]] == ["logs.readonly"]
+    assert [finding["id"] for finding in json.loads(piped.stdout)["findings"]] == ["logs.readonly"]
     log = tmp_path / "worker.log.gz"
     log.write_bytes(gzip.compress(OOM.encode()))
     assert "critical[logs.oom]" in sturdis("doctor", "--logs", str(log)).stdout

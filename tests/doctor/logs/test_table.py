@@ -28,19 +28,21 @@ def sample(message: kinds.Message) -> bytes:
 
 def test_each_message_is_found_as_its_kind():
     missed = [
-        one.text for one in kinds.messages() if one.kind.id not in scan([sample(one)]).certain
+        message.text
+        for message in kinds.messages()
+        if message.kind.id not in scan([sample(message)]).certain
     ]
     assert not missed
 
 
 def test_each_problem_has_a_cause_and_a_cure():
-    for message in {one.kind.id: one for one in kinds.messages()}.values():
-        for found in findings.judge("log", scan([sample(message)])).found:
-            assert all((found.what, found.why, found.do)), found.id
-            assert not re.search(r"\{(?!bull)\w+\}", found.do), found.id
+    for message in {message.kind.id: message for message in kinds.messages()}.values():
+        for finding in findings.judge("log", scan([sample(message)])).found:
+            assert all((finding.what, finding.why, finding.do)), finding.id
+            assert not re.search(r"\{(?!bull)\w+\}", finding.do), finding.id
 
 
-def test_kinds_name_only_kinds():
+def test_references_to_kinds_are_valid():
     table = kinds.load()
     named = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
     named |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
@@ -49,10 +51,10 @@ def test_kinds_name_only_kinds():
     assert named - table.keys() == {"", "connection"}
 
 
-def test_what_the_other_commands_know_is_known_here():
+def test_table_covers_the_errors_of_other_commands():
     table = kinds.load()
     assert REFUSALS.keys() - {kind.refusal for kind in table.values()} == {"READONLY"}
-    damaged = [one.text for one in kinds.messages() if one.kind.id == "data_damaged"]
+    damaged = [message.text for message in kinds.messages() if message.kind.id == "data_damaged"]
     for words in servers.LOADING_FAILED.split("|"):
         assert any(words.removeprefix("RDB (?:").strip(")") in text for text in damaged), words
     for message in kinds.messages():
@@ -61,7 +63,7 @@ def test_what_the_other_commands_know_is_known_here():
 
 
 @pytest.mark.tier("older-bullmq")
-def test_the_messages_of_installed_clients_are_in_the_files_that_the_table_names():
+def test_messages_match_client_sources():
     checked = 0
     for message in kinds.messages():
         package, _, path = message.source.partition(" ")
@@ -77,12 +79,12 @@ def test_the_messages_of_installed_clients_are_in_the_files_that_the_table_names
 
 
 @pytest.mark.tier("older-bullmq")
-def test_the_source_of_a_script_in_a_log_is_no_error():
+def test_ignores_logged_lua_source():
     """ioredis logs the arguments of a refused EVAL."""
     scripts = [*MODULES.glob("bull*/dist/esm/commands/**/*.lua")]
     scripts += MODULES.glob("bull/lib/commands/*.lua")
     assert len(scripts) > 100
-    for script in {one.read_text(): one for one in scripts}.values():
+    for script in {path.read_text(): path for path in scripts}.values():
         assert not scan([repr(script.read_text()).encode()]).certain, script
 
 

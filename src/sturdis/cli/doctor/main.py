@@ -120,8 +120,8 @@ def command(
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
     nodes = (node_is_off, node_returned)
-    asked = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
-    asked.refuse_both(html=html is not None)
+    options = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
+    options.refuse_both(html=html is not None)
     spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
     request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
     if node_is_off is not None:
@@ -133,8 +133,8 @@ def command(
     if copies is not None:
         return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
-        return _mend(output, request, spec, asked, yes=yes, dry_run=dry_run)
-    examine = partial(_examine, output, request, spec, asked.folder(target, where), archive)
+        return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
+    examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
     return examine(ignore, stated(expect, spec), logs=logs, html=html, verbose=verbose)
 
 
@@ -142,13 +142,13 @@ def _mend(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
-    asked: "DoctorOptions",
+    options: "DoctorOptions",
     *,
     yes: bool,
     dry_run: bool,
 ) -> int:
-    mend = doctor_mend.switch_on if asked.switches else doctor_mend.free_memory
-    return (doctor_mend.heal if asked.heal else mend)(
+    mend = doctor_mend.switch_on if options.switches else doctor_mend.free_memory
+    return (doctor_mend.heal if options.heal else mend)(
         output, request, spec, yes=yes, dry_run=dry_run
     )
 
@@ -184,23 +184,23 @@ def _examine(
     )
     with shown_meanwhile("looking; this takes a few seconds"):
         if html is None:
-            found = examine()
+            result = examine()
         else:
             from sturdis.watch.page import snapshot
 
-            found, page = snapshot.examined(examine, None if data else request, spec, archive)
-    warn_of_unused(output, ignore, diagnoses.subjects(found))
-    warn_of_misspelled(output, expect, found)
-    diagnoses.show(output, found, verbose=verbose)
+            result, page = snapshot.examined(examine, None if data else request, spec, archive)
+    warn_of_unused(output, ignore, diagnoses.subjects(result))
+    warn_of_misspelled(output, expect, result)
+    diagnoses.show(output, result, verbose=verbose)
     if html is not None:
         files.write_whole(html, page)
         output.aside(f"wrote {html}")
-    return found.exit_status
+    return result.exit_status
 
 
 @dataclass(frozen=True)
 class DoctorOptions:
-    """The options that give doctor something else to do, as they were typed."""
+    """The mutually exclusive options that select another task than examining a server."""
 
     node_is_off: str | None
     node_returned: str | None
@@ -240,7 +240,7 @@ class DoctorOptions:
             )
 
     def folder(self, target: str | None, where: ClusterOptions) -> Path | None:
-        """Return the folder that is looked at in place of a target; None: there is none.
+        """Return the data folder to examine instead of a server; None without `--data`.
 
         Raises:
             UsageError: `usage`: a target is named too, the folder is missing, or a log was given
@@ -268,14 +268,14 @@ class DoctorOptions:
 
 
 def _no_server() -> "TargetRequest":
-    """Return the request beside a data folder, which is never resolved."""
+    """Return a placeholder target for `--data`, which connects to no server."""
     from sturdis.target import TargetRequest
 
     return TargetRequest()
 
 
 def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
-    """Return the cluster whose node is meant.
+    """Return the request if it names a Kubernetes cluster.
 
     Raises:
         UsageError: `usage`: none is named.
@@ -303,11 +303,11 @@ def _declare_off(
 ) -> int:
     from sturdis.doctor import run
 
-    line, agreed = WaitingLine(output), []
+    line, agreed_plans = WaitingLine(output), []
 
     def agree(plan: "NodeOffPlan") -> None:
         _agree(output, plan, yes=yes or dry_run)
-        agreed.append(plan)
+        agreed_plans.append(plan)
         if dry_run:
             raise run.PlanOnly
 
@@ -317,30 +317,30 @@ def _declare_off(
             done=lambda step: output.aside(f"done      {step}"),
         )  # fmt: skip
     except run.PlanOnly:
-        return doctor_mend.report_dry_run(output, agreed[0].target, [str(agreed[0])])
+        return doctor_mend.report_dry_run(output, agreed_plans[0].target, [str(agreed_plans[0])])
     except KeyboardInterrupt:
         line.end()
-        for plan in agreed:
+        for plan in agreed_plans:
             output.aside(f"completed steps are kept; to continue from there: {plan.again}")
         raise
     finally:
         line.end()
     commands = moved.declared.commands
-    back = commands.sturdis("doctor", "--node-returned", node)
+    undo_command = commands.sturdis("doctor", "--node-returned", node)
     if output.json:
-        output.value(_moved(moved) | {"next": back})
+        output.value(_moved(moved) | {"next": undo_command})
     else:
         clients = f"clients  {moved.declared.clients}\n" if moved.declared.clients else ""
         output.text(
             f"serves   on {moved.node}, after {moved.seconds:.1f} s\n{clients}"
-            f"taint    stays on {node} until it is back; then {back}\n"
+            f"taint    stays on {node} until it is back; then {undo_command}\n"
             f"next     {commands.sturdis('doctor')}"
         )
     return OK
 
 
 def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
-    """Show the plan; return when it is agreed to.
+    """Print the plan, and ask the user to confirm that the node is off.
 
     Raises:
         UsageError: `usage.not_agreed`.

@@ -28,7 +28,7 @@ EARLIER = "earlier, "
 """The prefix of the headline of an error that is over."""
 
 ANY_SERVER = Commands(address="ADDRESS")
-"""Without a target, an export might save the jobs of another server than that of the log."""
+"""Commands with a placeholder address. The default target may not be the log's server."""
 
 _CLIENT_TROUBLE = frozenset({*CONNECTION, "gave_up", "offline", "closed", "command_timeout"})
 

@@ -139,7 +139,7 @@ class Message:
 
     @cached_property
     def stems(self) -> frozenset[bytes]:
-        """The stems that a log must have for the message to be in it."""
+        """Its words as `text.stems` reduces them. A block that lacks one is not searched."""
         return frozenset(stems(b" ".join(self.words)).split())
 
     @cached_property
