@@ -76,7 +76,7 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, lo
         wait_until(lambda: "sturdis repair" in doctor(redis.deployed).told, "doctor's advice")
         for block in blocks():
             typed(block, tmp_path, redis)
-        cluster.wait_ready("redis", NAME)
+        cluster.wait_ready(redis.deployed.namespace, NAME)
         left = set(redis.says("--scan", "--pattern", "key:*").split())
     lost = {f"key:{number}" for number in range(1, KEYS + 1)} - left
     tell(f"repair of a claim: {len(left)} of {KEYS} keys are there, {len(lost)} were hit")
