@@ -196,7 +196,8 @@ def _entries(group: Sequence[Diagnosis]) -> Iterator[Entry]:
 
 def _entry(group: Sequence[Diagnosis], evidence: str, do: str) -> Entry:
     first, headline = group[0], _headline(group[0])
-    if starts := [diagnosis.since for diagnosis in group if diagnosis.since is not None]:
+    starts = [diagnosis.since for diagnosis in group if diagnosis.since is not None]
+    if starts and not first.is_over:
         since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(starts)))
         headline += f", {'the earliest ' if group[1:] else ''}since {since}"
     return Entry(first.severity.value, first.id, headline, evidence, first.why, do)
