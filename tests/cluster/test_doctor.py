@@ -84,7 +84,7 @@ def test_counts_evictions_after_the_policy_is_fixed(changed):
     filled(changed, 200, 100_000)
     redis(changed, "config", "set", "maxmemory-policy", "noeviction", "maxmemory", "80530636")
     found = doctor(changed).find("keys.evicted")
-    assert found["severity"] == "critical"
+    assert (found["severity"], found["wrong_now"]) == ("serious", False)
     assert "evicted_keys 0" not in found["seen"]
 
 

@@ -71,8 +71,8 @@ def test_timeouts_that_are_shorter_than_the_blocking_read(app, server):
         if len(found := about_workers(server)) == 2:
             break
     assert {one.id for one in found.values()} == {"workers.timeout"}
-    assert found["socket"].do.startswith("raise socketTimeout")
-    assert found["command"].do.startswith("remove commandTimeout")
+    assert "socketTimeout" in found["socket"].do
+    assert "commandTimeout" in found["command"].do
     app.do("longer-timeouts", server)
     app.await_all_jobs("socket")
     app.await_all_jobs("command")

@@ -342,7 +342,7 @@ def test_a_scheduler_that_deduplication_stopped(job, is_cause):
     check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
     merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
     told = only(sight(queues=merged, clients=[BUSY], check=check))
-    assert told.do.startswith("remove deduplication") == is_cause
+    assert ("remove deduplication" in told.do) == is_cause
 
 
 def test_a_stray_job_may_come_from_a_retry():

@@ -125,6 +125,7 @@ _OF_DOCTOR = {
     "queue.concurrency": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.CURED_BY_FETCH),
     "queue.limited": Entry(Trait.ONLY_DELAYS, Trait.CURED_BY_FETCH),
     "queue.paused": Entry(),
+    "queues.abandoned": Entry(Trait.RISK, Trait.SETTING, Trait.NEEDS_ALL_QUEUES),
     "repeat.legacy": Entry(Trait.SETTING),
     "restore.undone": Entry(Trait.NEEDS_ALL_QUEUES),
     "scripts.failing": Entry(),

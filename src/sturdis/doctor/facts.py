@@ -50,6 +50,8 @@ class Client(Struct, frozen=True):
     """Seconds since it was opened; None: not known."""
     queued: int = 0
     """Bytes of commands that it has sent, and that the server has not yet run."""
+    is_anonymous_resp3: bool = False
+    """Whether it uses RESP3 and reported no library to a server that would have recorded one."""
 
     @property
     def blocks(self) -> bool:
@@ -294,6 +296,8 @@ class Denial(Struct, frozen=True):
     count: int
     age: float
     """Seconds since the last time."""
+    is_user_missing: bool = False
+    """Whether ACL USERS was read and lacks the user."""
 
 
 class SlowCommand(Struct, frozen=True):
@@ -360,7 +364,21 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     def workers_of(self, queue: Queue) -> list[Client]:
         """Return the connections of the workers of a queue."""
-        return [] if queue in self.only_named else self._named_in_database(queue)
+        named = [] if queue in self.only_named else self._named_in_database(queue)
+        # A Python worker gives its name to all its connections. Only the blocking one counts,
+        # whose last command is CLIENT SETNAME until the worker first waits for a job.
+        pooled = {
+            client
+            for client in self.workers.get(queue.base, ())
+            if not (client.has_fetched or client.command.startswith("client"))
+        }
+        return [client for client in named if client not in pooled] or named
+
+    @cached_property
+    def script_clients(self) -> Sequence[Client]:
+        """The connections whose last command was a script, as with producers and workers."""
+        clients = self.clients if isinstance(self.clients, Sequence) else ()
+        return [client for client in clients if client.command in ("eval", "evalsha")]
 
     def _named_in_database(self, queue: Queue) -> list[Client]:
         return [client for client in self.named_for(queue) if client.db == queue.db]

@@ -278,7 +278,19 @@ class WorkerConnection(NamedTuple):
 def workers(link: Connection) -> list[WorkerConnection]:
     """Return the connections of workers, and others that have a name."""
     (clients,) = ask(link, [("CLIENT", "LIST")])
-    connections = (parts(line, between=" ") for line in text(clients).splitlines())
+    connections = [parts(line, between=" ") for line in text(clients).splitlines()]
+    # A Python worker gives its name to the connections for its scripts too.
+    with_reader = {
+        (fields.get("name"), fields.get("db"))
+        for fields in connections
+        if fields.get("cmd", "").lower() in ("bzpopmin", "client|setname", "client")
+    }
+    connections = [
+        fields
+        for fields in connections
+        if (fields.get("name"), fields.get("db")) not in with_reader
+        or not fields.get("cmd", "").lower().startswith(("eval", "exec", "script"))
+    ]
     return [
         WorkerConnection(
             *fields.get("name", "").partition(":w:")[::2],

@@ -3,10 +3,14 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
+from msgspec import structs
+
 from sturdis import address, replies
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands
+from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
+from sturdis.report import Severity
 from sturdis.units import listed, printable
 
 SHOWN = 5
@@ -49,6 +53,16 @@ def some(ids: Iterable[str]) -> str:
 def jobs_are(count: int) -> str:
     """Return `1 job is` or `2 jobs are`."""
     return "1 job is" if count == 1 else f"{count} jobs are"
+
+
+def in_code(step: str) -> str:
+    """Mark a step that users who cannot change their application have to skip."""
+    return f"with a change of code: {step}"
+
+
+def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
+    """Return the diagnosis of an error that has stopped, which ranks below present problems."""
+    return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, now=False)
 
 
 def possible(causes: Iterable[str]) -> str:

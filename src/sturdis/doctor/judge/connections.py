@@ -12,7 +12,9 @@ from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge.advice import some
+from sturdis.doctor.judge import libraries
+from sturdis.doctor.judge.advice import in_code, some
+from sturdis.doctor.judge.libraries import Driver, driver_of
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -29,10 +31,7 @@ WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
 REPLICA = "S"
 """The flag of a replica's connection."""
 
-SOCKET_TIMEOUT = (
-    "give their connection socketTimeout: 30000 (ioredis 5.4 or newer; above drainDelay) and "
-    "keepAlive: 10000, so that they notice a dead connection and reconnect"
-)
+SOCKET_TIMEOUT = libraries.SOCKET_TIMEOUT
 
 
 def _clients(activity: ServerActivity) -> Sequence[Client]:
@@ -89,7 +88,21 @@ BLOCKS_FOR = (
 )
 
 
+_READ_TIMEOUTS = {
+    Driver.IOREDIS: "socketTimeout",
+    Driver.NODE_REDIS: "socket.socketTimeout",
+    Driver.PYTHON: "socket_timeout",
+    Driver.OTHER: "the client's read or idle timeout",
+    Driver.UNKNOWN: "the client's read timeout (socketTimeout in ioredis)",
+}
+_COMMAND_TIMEOUTS = {
+    Driver.IOREDIS: "commandTimeout",
+    Driver.UNKNOWN: "the timeout for commands (commandTimeout in ioredis)",
+}
+
+
 def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
+    option = _READ_TIMEOUTS[driver_of(workers)]
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
@@ -97,24 +110,27 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
         f"{queue}: the reading connection of {len(workers)} of its workers (at "
         f"{some({one.host for one in workers})}) was cut in its first read and opened again, "
         f"{lasting(seconds)} after the last time; their other connections stay",
-        f"{BLOCKS_FOR} A shorter socketTimeout of the client, or read timeout of a proxy, takes "
+        f"{BLOCKS_FOR} A shorter read timeout, of the client or of a proxy, takes "
         "that for a dead connection. The worker logs an error each time, and may fetch jobs late.",
-        "raise socketTimeout (socket_timeout in Python), or the proxy's timeout, to 30 s and above "
-        "drainDelay; then restart the workers",
+        "if there is a proxy, raise its timeout to 30 s and above drainDelay\n"
+        + in_code(f"raise {option} likewise; then restart the workers"),
     )
 
 
 def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
+    option = _COMMAND_TIMEOUTS.get(driver_of(workers), "the timeout for commands")
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
         "workers give up their blocking read before the server answers",
         f"{queue}: {len(workers)} of its workers (at {some({one.host for one in workers})}) have "
         "sent further commands while their read is still blocked",
-        f"{BLOCKS_FOR} With a shorter commandTimeout it logs `Command timed out` and reads again. "
+        f"{BLOCKS_FOR} With a shorter timeout for commands it logs an error and reads again. "
         "The abandoned read takes the signal for the next job, which then starts late.",
-        "remove commandTimeout from the workers' connection, or raise it to 30 s and above "
-        "drainDelay; then restart the workers",
+        in_code(
+            f"remove {option} from the workers' connection, or raise it to 30 s and above "
+            "drainDelay; then restart the workers"
+        ),
     )
 
 

@@ -11,6 +11,8 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Job
 from sturdis.doctor.judge import connections
+from sturdis.doctor.judge.advice import in_code
+from sturdis.doctor.judge.libraries import library_of
 
 BY_KIND = {
     Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
@@ -26,6 +28,8 @@ SHOWN = 2
 def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     """Return a diagnosis with the defects that may have caused it, and the release without them."""
     symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
+    if symptoms and activity.workers_of(queue.queue) and library_of(queue, activity).is_python:
+        return found  # the known defects are those of the releases for Node
     if not release:
         return _unrecorded(found, symptoms, of_bull=queue.after.is_of_bull)
     # Ports of BullMQ write versions of their own.
@@ -38,7 +42,8 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
         found,
         why=f"{found.why} BullMQ {release}, which last opened the queue, has a defect that leaves "
         f"this: {named}.",
-        do=f"{found.do}\nupgrade BullMQ to {better} or newer, or it may happen again",
+        do=f"{found.do}\n"
+        + in_code(f"upgrade BullMQ to {better} or newer, or it may happen again"),
     )
 
 

@@ -66,20 +66,19 @@ def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Command
 def _hides_outcomes(queue: QueueSamples) -> bool:
     """Return whether jobs may have failed and left neither a hash nor an event."""
     after, history = queue.after, queue.history or History()
-    if not queue.is_examined or after.events or after.counter >= outcomes.RAISED_COUNTER:
+    if not queue.is_examined or after.events:
         return False
     has_left = all(look.counter > sum(look.counts.values()) for look in (queue.before, after))
     jobs = (*history.pending, *history.completed)
-    keeps_failures = after.counts.get("failed") or (
-        jobs and not any(job.drops_failure for job in jobs)
-    )
-    return has_left and not keeps_failures
+    if any(job.drops_failure for job in jobs):
+        return has_left
+    return has_left and not (jobs or after.counts.get("failed"))
 
 
 def _unseen(queues: Sequence[QueueSamples], commands: Commands) -> str:
     note = (
-        f"how the jobs of {some(queue.name for queue in queues)} ended is unknown: no failed job "
-        "is kept, as with removeOnFail, and there is no stream of events"
+        f"how the jobs of {some(queue.name for queue in queues)} ended is unknown: failed jobs "
+        "may not be kept, as with removeOnFail, and there is no stream of events"
     )
     if published := [queue.published for queue in queues if queue.published]:
         failed = sum(len(heard.failures) for heard in published)

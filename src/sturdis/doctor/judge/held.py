@@ -8,7 +8,8 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
 from sturdis.doctor.judge import memory
-from sturdis.doctor.judge.advice import jobs_are, on_key, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import in_code, jobs_are, on_key, possible, queue_task, since, some
+from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.doctor.judge.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -46,13 +47,15 @@ def _stalled(
         f"{some(ids)}"
     )
     severity, why, do = _recovery(queue, activity, commands)
-    lost = possible(("their worker stopped", "it lost its connection", "its event loop is blocked"))
+    causes = ["their worker stopped", "it lost its connection"]
+    if activity.workers_of(queue.queue) or activity.has_unnamed_clients:
+        causes.append("its event loop is blocked")
     yield Diagnosis(
         "jobs.stalled",
         severity,
         "active jobs have lost their lock",
         seen,
-        f"{lost} {why}",
+        f"{possible(causes)} {why}",
         NOT_NOW if memory.is_full(activity) else do,
         now=True,
     )
@@ -63,19 +66,19 @@ def _recovery(
 ) -> tuple[Severity, str, str]:
     """Return whether anybody will recover a queue's stalled jobs: severity, reason and advice."""
     workers, mark = activity.workers_of(queue.queue), queue.standstill.checked
+    library = library_of(queue, activity)
     if mark is not None and mark > LOCK_SECONDS:
         when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
         why = f"No worker checks for stalled jobs while the last check's mark exists; it {when}."
         unmark = on_key(commands, queue.queue, "del", "stalled-check")
-        do = f"{unmark}    allows the next check; then restart the workers, with a lower "
-        return Severity.SERIOUS, why, f"{do}stalledInterval"
-    if workers and all(worker.blocks for worker in workers) and _is_unchecked(queue):
-        why = (
-            "Workers are connected, but none checks for stalled jobs: they have skipStalledCheck, "
-            "or are of BullMQ 1, where only a QueueScheduler checks."
+        lower = library.change(
+            f"lower {library.worker_option('stalledInterval')}",
+            in_n8n="lower QUEUE_WORKER_STALLED_INTERVAL",
         )
-        do = "run a worker without skipStalledCheck; with BullMQ 1, run a QueueScheduler"
+        do = f"{unmark}    allows the next check; then restart the workers\n{lower}"
         return Severity.SERIOUS, why, do
+    if workers and all(worker.blocks for worker in workers) and _is_unchecked(queue):
+        return Severity.SERIOUS, *_checks_are_off(queue, library)
     if workers and not any(worker.has_fetched for worker in workers) and _is_unchecked(queue):
         why = (
             "Workers have connected, but have neither asked for a job nor checked for stalled "
@@ -93,6 +96,22 @@ def _recovery(
         return Severity.MINOR, why, f"wait a minute; then {show}"
     why = "Only a worker of the queue recovers them, and none is connected."
     return Severity.CRITICAL, why, "start a worker of this queue"
+
+
+def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
+    """Return the cause and the advice for idle workers that never check for stalled jobs."""
+    why = "Workers are connected, but none checks for stalled jobs"
+    if library.is_python:
+        return f"{why}.", "restart the workers"
+    if library.is_bull:
+        return f"{why}: their settings.stalledInterval may be 0.", library.change(
+            "set settings.stalledInterval to 30000", in_n8n="unset QUEUE_WORKER_STALLED_INTERVAL"
+        )
+    why, do = f"{why}: they have skipStalledCheck", "run a worker without skipStalledCheck"
+    if queue.after.major <= 1:
+        why += ", or are of BullMQ 1, where only a QueueScheduler checks"
+        do += "; with BullMQ 1, run a QueueScheduler"
+    return f"{why}.", in_code(do)
 
 
 def _is_unchecked(queue: QueueSamples) -> bool:
@@ -137,6 +156,11 @@ def _locked(
             f"them has been replaced, {unlock}    lets them run again; otherwise they run twice"
         )
         return
+    library = library_of(queue, activity)
+    lower = library.change(
+        f"lower {library.worker_option('lockDuration')}: locks are renewed while a job runs",
+        in_n8n="lower QUEUE_WORKER_LOCK_DURATION",
+    )
     newer = "every connected worker came after they were fetched"
     yield Diagnosis(
         "jobs.locked",
@@ -145,8 +169,8 @@ def _locked(
         f"{seen}; {newer if named else 'no worker is connected'}",
         "A job only counts as stalled when its lock has expired, so a long lockDuration delays "
         "the recovery after a crash or restart. A worker that only reconnected looks the same.",
-        f"lower lockDuration: locks are renewed while a job runs\n{unlock}    lets a worker run "
-        "them again; only if theirs is gone, or they run twice",
+        f"{unlock}    lets a worker run them again; only if theirs is gone, or they run twice\n"
+        f"{lower}",
         since=since(activity, max(job.started or 0 for job in jobs) or None),
     )
 
@@ -159,6 +183,9 @@ def _postponed(
         return
     years = min(job.due or 0 for job in jobs) / (365 * 86_400)
     promote = queue_task(commands, "promote", queue.queue, jobs[0].id)
+    fix = "pass the milliseconds from now as delay"
+    if library_of(queue, activity).is_node_bullmq:
+        fix = "pass delay: time - Date.now(), and call job.changeDelay() for these"
     yield Diagnosis(
         "jobs.postponed",
         Severity.SERIOUS,
@@ -167,8 +194,7 @@ def _postponed(
         f"{years:.0f} years or later: {some(job.id for job in jobs)}",
         "delay is in milliseconds from now. A timestamp in its place adds the time since 1970; "
         "jobs that are parked until they are promoted look the same.",
-        f"pass delay: time - Date.now(), and call job.changeDelay() for these\n{promote}    runs "
-        "the first one now",
+        f"{promote}    runs the first one now\n{in_code(fix)}",
         since=since(activity, max(job.added or 0 for job in jobs) or None),
     )
 
@@ -208,6 +234,6 @@ def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iter
         f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled jobs have a TTL, job "
         f"{printable(first.id)} one of {lasting(first.expiry or 0)}",
         "BullMQ sets none, so another client did. Such a job loses its data, and its id stays.",
-        "use removeOnComplete and removeOnFail instead of EXPIRE\n"
-        f"{on_key(commands, queue.queue, 'persist', first.id)}    keeps that job",
+        f"{on_key(commands, queue.queue, 'persist', first.id)}    keeps that job\n"
+        + in_code("use removeOnComplete and removeOnFail instead of EXPIRE"),
     )

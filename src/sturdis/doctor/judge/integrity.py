@@ -9,7 +9,15 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.history import is_scheduled
-from sturdis.doctor.judge.advice import SHOWN, in_database, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import (
+    SHOWN,
+    in_code,
+    in_database,
+    possible,
+    queue_task,
+    since,
+    some,
+)
 from sturdis.report import Severity
 from sturdis.units import human_bytes, listed
 
@@ -91,7 +99,8 @@ def with_causes(
         (True, "a client deleted a list or its entries"),
     )
     why = f"{found.why} {possible(cause for applies, cause in causes if applies)}"
-    first = "remove bounceBack from the limiter if it is set, and then:\n" if bounces else ""
+    # This step comes first because Bull would drop the repaired jobs again.
+    first = in_code("remove bounceBack from the limiter if it is set; then:\n") if bounces else ""
     return replace(found, why=why, do=first + found.do)
 
 
@@ -103,12 +112,15 @@ def _dead_scheduler(found: Diagnosis, queue: QueueSamples) -> Diagnosis:
             seen=f"{found.seen}; an add was dropped as a duplicate of {some(jobs)}",
             why=f"{found.why} A scheduler adds it while the previous job runs, so with a "
             "deduplication id it is dropped.",
-            do="remove deduplication from the scheduler's job options and upsert it again, or it "
-            f"stops again\n{found.do}",
+            do=f"{found.do}\n"
+            + in_code(
+                "remove deduplication from the scheduler's job options and upsert it again, or it "
+                "stops again"
+            ),
         )
     if queue.after.legacy:
         legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
-        return replace(found, do=f"{found.do}\n{legacy}")
+        return replace(found, do=f"{found.do}\n{in_code(legacy)}")
     return found
 
 

@@ -12,6 +12,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.judge import (
+    abandoned,
     connections,
     defects,
     expected,
@@ -25,9 +26,11 @@ from sturdis.doctor.judge import (
     waiting,
     workers,
 )
-from sturdis.doctor.judge.advice import SHOWN, on_key, possible, queue_task, some
+from sturdis.doctor.judge.advice import SHOWN, in_code, on_key, possible, queue_task, some
+from sturdis.doctor.judge.libraries import library_of
 from sturdis.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.facts import Unseen
+from sturdis.precautions import RESTORE_FIRST
 from sturdis.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.report import Severity
 from sturdis.units import human_bytes, printable
@@ -53,6 +56,7 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
     yield from connections.diagnose_timeouts(activity)
     yield from (one for one in load.diagnose(activity, commands) if isinstance(one, Diagnosis))
     yield from _flushed(activity, commands)
+    yield from abandoned.diagnose(activity, commands)
     yield from _failing_scripts(activity, commands)
 
 
@@ -85,12 +89,19 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
             finding_ids.setdefault(queue, set()).add(finding.id)
     if (more := len(notes) - NOTES_SHOWN) > 0:
         notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
-    notes += failed.notes(queues, finding_ids, commands)
+    notes += failed.notes(_without_abandoned(queues, activity), finding_ids, commands)
     notes += workers.second_workers(queues, activity)
     unused = activity.unused_by_producers
     # Adds that the server refuses leave no job either.
     is_refusing = any(replies.errors(activity.after, word) for word in REFUSED_WRITES)
-    if unused and activity.coverage.is_complete and not any(one.after.counter for one in queues):
+    is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
+    if activity.flushes and is_empty:
+        if not _has_had_queues(activity):  # otherwise `keys.flushed` says it
+            notes.append(
+                f"this server has no queue, and a client has emptied it ({_flush_calls(activity)})"
+                f"; {RESTORE_FIRST}"
+            )
+    elif unused and is_empty:
         refused = "it has refused writes, " if is_refusing else ""
         notes.append(
             f"workers listen to {some(map(str, unused))}, but no job was ever added on this "
@@ -103,6 +114,16 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
     if isinstance(activity.check, KeyCheck) and queues:
         notes += integrity.coverage_note(activity.check, commands)
     return tuple(notes)
+
+
+def _without_abandoned(
+    queues: Sequence[QueueSamples], activity: ServerActivity
+) -> list[QueueSamples]:
+    """Return the queues that are in use or have failed jobs."""
+    unused = {queue.queue for queue in abandoned.unused_queues(activity)}
+    return [
+        queue for queue in queues if queue.queue not in unused or queue.after.counts.get("failed")
+    ]
 
 
 def is_only_paused(activity: ServerActivity) -> bool:
@@ -119,8 +140,10 @@ def _findings(
 ) -> Iterator[tuple[Queue, Diagnosis | str]]:
     """Yield the diagnoses and notes of all queues."""
     problems: dict[Queue, list[Problem]] = {}
+    summarized = {queue.queue for queue in abandoned.unused_queues(activity)}
     for problem in activity.check.problems if isinstance(activity.check, KeyCheck) else ():
-        problems.setdefault(problem.queue, []).append(problem)
+        if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in summarized:
+            problems.setdefault(problem.queue, []).append(problem)
     for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
         own = problems.pop(queue.queue, [])
         if not queue.is_examined:
@@ -161,7 +184,7 @@ def _of_queue(
     known = {one.id for one in checked if isinstance(one, Diagnosis)}
     if is_displaced:
         known.add("jobs.missing")
-    sampled = (*_counter(queue, commands), *_misplaced(queue, commands), *_legacy(queue))
+    sampled = (*_counter(queue, commands), *_misplaced(queue, activity, commands), *_legacy(queue))
     yield from (one for one in sampled if one.id not in known)
 
 
@@ -209,27 +232,55 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     is_stopped = any(one.stands_still and not one.after.is_worked_on for one in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
-    causes = (
-        "different releases of BullMQ or Bull use one queue, and disagree on a key's type",
-        "another program or a jobId has taken a key of a queue",
-        "the scripts are another application's",
-    )
+    causes = ["different releases of BullMQ or Bull use one queue"]
+    # Redis 6 counts every error within a script as ERR.
+    if wrong_type or activity.after.get("redis_version", "").startswith("6."):
+        causes.append("another program or a jobId has taken a key of a queue")
+    problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
+    if not any(problem.kind is Kind.KEY_TYPE for problem in problems):
+        causes.append("the scripts are another application's")
     yield Diagnosis(
         "scripts.failing",
         Severity.SERIOUS if after > before else Severity.MINOR,
-        "Lua scripts fail on the server",
+        "Lua scripts fail on the server" if after > before else "Lua scripts have failed earlier",
         f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f} s",
         f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
-        "the error event of workers and queues has the message; run one release everywhere\n"
-        f"{commands.sturdis('queues check')}    names keys that do not belong",
+        f"{commands.sturdis('queues check')}    names keys that do not belong\n"
+        "the log of workers and producers may have the message; run one release everywhere",
     )
 
 
+def _has_had_queues(activity: ServerActivity) -> bool:
+    """Return whether the server has queues, or its command statistics show that it had some."""
+    if (isinstance(activity.queues, Sequence) and activity.queues) or activity.listened_to:
+        return True
+
+    def was_called(*names: str) -> bool:
+        return replies.calls(activity.after, *names) > 0
+
+    # An add takes an id, writes the job's hash, enqueues the id and announces it.
+    steps_of_add = (("incr",), ("hmset",), ("lpush", "rpush", "zadd"), ("xadd", "publish"))
+    has_added = all(was_called(*names) for names in steps_of_add)
+    return was_called("eval", "evalsha") and (has_added or was_called("bzpopmin", "brpoplpush"))
+
+
+def _flush_calls(activity: ServerActivity) -> str:
+    return ", ".join(f"{name.upper()}: {count}" for name, count in activity.flushes.items())
+
+
 def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    has_queues = isinstance(activity.queues, Sequence) and bool(activity.queues)
-    if not activity.flushes or not (has_queues or activity.listened_to):
+    if not activity.flushes or not _has_had_queues(activity):
         return
-    calls = ", ".join(f"{name.upper()}: {count}" for name, count in activity.flushes.items())
+    calls = _flush_calls(activity)
+    if not activity.queues and activity.coverage.is_complete:
+        calls += "; the server has served queues, and none is left"
+    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    schedules = "calls upsertJobScheduler() or adds repeatable jobs"
+    limits = ". Set a global concurrency or rate limit again, too"
+    has_bullmq = any(not queue.after.is_of_bull for queue in queues)
+    has_bull = bool(queues) or "cmdstat_publish" in activity.after
+    if has_bull and not has_bullmq and "cmdstat_xadd" not in activity.after:
+        schedules, limits = "adds repeatable jobs", ""
     yield Diagnosis(
         "keys.flushed",
         Severity.SERIOUS,
@@ -239,8 +290,8 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         "nor in which database. The reset() or clear() of a cache library often does it. "
         "So does a restore with --replace, and then nothing is wrong.",
         "give caches another server, or deny flushall and flushdb to their user\n"
-        "restart the application that calls upsertJobScheduler() or adds repeatable jobs: until it "
-        "does so again, no scheduled job runs. Set a global concurrency or rate limit again, too\n"
+        f"restart the application that {schedules}: until it does so again, no scheduled job "
+        f"runs{limits}\n"
         f"{commands.redis('config', 'resetstat')}    ends this finding if it was intended",
     )
 
@@ -263,11 +314,15 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     )
 
 
-def _misplaced(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
+def _misplaced(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
     """Yield what the ends of a queue's lists show, which a sample of all keys may miss."""
     check = f"{queue_task(commands, 'check', queue.queue)}    finds all of them, and the repair"
     if ids := queue.before.missing & queue.after.missing:
-        causes = ("it was deleted, evicted or has expired", "ioredis' keyPrefix put it elsewhere")
+        causes = ["it was deleted, evicted or has expired"]
+        if library_of(queue, activity).may_be_ioredis:
+            causes.append("ioredis' keyPrefix put it elsewhere")
         yield Diagnosis(
             "jobs.missing",
             Severity.SERIOUS,
@@ -278,7 +333,7 @@ def _misplaced(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
             kind=Kind.JOB_MISSING.value,
         )
     if ids := queue.before.twice & queue.after.twice:
-        causes = ("the id counter was set back", "the job's data was lost and its id added again")
+        causes = ["the id counter was set back", "the job's data was lost and its id added again"]
         yield Diagnosis(
             "jobs.twice",
             Severity.SERIOUS,
@@ -300,8 +355,10 @@ def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
         f"{queue.name}: {len(queue.after.legacy)}: "
         + ", ".join(map(printable, queue.after.legacy[:2])),
         "BullMQ 6 refuses them (Legacy repeatable job metadata is not supported).",
-        "with BullMQ 5, before you switch to 6: queue.upsertJobScheduler for each, then "
-        "queue.removeRepeatableByKey",
+        in_code(
+            "with BullMQ 5, before you switch to 6: queue.upsertJobScheduler for each, then "
+            "queue.removeRepeatableByKey",
+        ),
     )
 
 
@@ -361,8 +418,8 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         f"{ended} connections were closed and reopened within {activity.seconds:.1f} s",
         "An application creates a Queue per request, a probe runs without a pause, or workers keep "
         "losing their connection. Each connection costs a handshake, and over TLS much more.",
-        f"{commands.redis('client', 'list')}    shows new ones with age=0; create one Queue and "
-        "keep it",
+        f"{commands.redis('client', 'list')}    shows new ones with age=0\n"
+        + in_code("create one Queue and keep it"),
     )
 
 
@@ -393,8 +450,8 @@ def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
             f"idle for {LEAK_IDLE} s",
             "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue per request and never closes it.",
-            f"create one Queue and keep it; until then restart that application: {limit} would "
-            "disconnect workers too",
+            f"restart that application: {limit} would disconnect workers too\n"
+            + in_code("create one Queue and keep it"),
         )
 
 
@@ -430,6 +487,6 @@ def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnos
         "BullMQ names its workers' connections, so that they can be counted by queue. Bull 3, a "
         "client without CLIENT SETNAME, or an ACL that forbids it leaves them unnamed, and nobody "
         "can see whether a queue has workers.",
-        f"{commands.redis('client', 'list')}    shows where they come from; let BullMQ open its "
-        "own connections, with maxRetriesPerRequest null",
+        f"{commands.redis('client', 'list')}    shows where they come from; if an ACL applies "
+        "to them, allow +client|setname\n" + in_code("let the library open its own connections"),
     )

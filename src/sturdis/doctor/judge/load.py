@@ -14,7 +14,7 @@ from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
-from sturdis.doctor.judge.advice import possible, queue_task, since, some
+from sturdis.doctor.judge.advice import as_history, in_code, possible, queue_task, since, some
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -28,6 +28,7 @@ class Feature(NamedTuple):
     """The cost grows with the jobs in these states."""
     why: str
     do: str
+    """The change of code that avoids the cost."""
 
 
 FEATURES: Sequence[Feature] = (
@@ -44,11 +45,11 @@ FEATURES: Sequence[Feature] = (
     Feature(
         ("lpos", "lrange"), ("waiting", "paused", "active"),
         "job.getState(), getJobs() and clean() read the waiting list, as dashboards do.",
-        "give getJobs() a start and an end, and use QueueEvents instead of polling getState()",
+        "give getJobs() a start and an end, and listen to events instead of polling getState()",
     ),
     Feature(
         ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
-        "getJobs(), getJobSchedulers() and clean() read every job in their range, with its data.",
+        "getJobs(), clean() and the like read every job in their range, with its data.",
         "give getJobs() a start and an end and clean() a limit, and keep fewer finished jobs",
     ),
     Feature(
@@ -94,6 +95,9 @@ BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
 
 RECENT_SECONDS = 600
 """Age up to which an entry of SLOWLOG counts."""
+
+QUIET_SECONDS = 120
+"""Time without a slow command after which the earlier ones are history."""
 
 SPINNING, SPINNING_EACH = 100, 10
 """Fetches a second that find no job, in all and for each worker; an idle one makes 0.2."""
@@ -144,10 +148,58 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     if load is None or load.seconds <= 0 or not (_queues(activity) or activity.listened_to):
         return
     used = usage(load)
-    found = _spinning(load, used, activity) or _costly(load, used, activity, commands)
-    blocking = list(_blocking(load, activity, commands))
-    yield from [found] if found else _explained(load, used, activity)
-    yield from (one for one in blocking if not found or one.place != found.place)
+    cause = (
+        _limiter_load(load, used, activity)
+        or _spinning(load, used, activity)
+        or _costly(load, used, activity, commands)
+    )
+    yield from [cause] if cause else _explained(load, used, activity)
+    for blocking in _blocking(load, activity, commands):
+        if not isinstance(cause, Diagnosis) or blocking.place != cause.place:
+            yield blocking
+
+
+def _defers_jobs(queue: QueueSamples) -> bool:
+    """Return whether a limiter of Bull, or of BullMQ 1 or 2, moves the queue's jobs to delayed."""
+    if queue.history and queue.history.limits.deferred:
+        return True
+    before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
+    # A limiter with a groupKey has other keys, so only the moved jobs show it.
+    has_moved = after - before > queue.after.counter - queue.before.counter + SPINNING
+    return queue.after.is_of_bull and after > 0 and (queue.after.is_limited or has_moved)
+
+
+def _limiter_load(
+    load: Load, used: Mapping[str, Usage], activity: ServerActivity
+) -> Diagnosis | str | None:
+    """Explain jobs that are fetched only to be delayed; as a note if that takes little CPU."""
+    limited = [queue for queue in _queues(activity) if _defers_jobs(queue)]
+    # Every fetched job leaves `active` by LREM, but only one that runs gets a lock by SET.
+    fetched = min(_calls(used, "lrem"), _calls(used, "rpoplpush", *WORKERS_WAIT_IN))
+    deferred = fetched - _calls(used, "set")
+    if not limited or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
+        return None
+    queue = max(limited, key=lambda queue: queue.before.waiting - queue.after.waiting)
+    rate = sum(command.calls for command in used.values()) / load.seconds
+    evidence = (
+        f"{queue.name}: its limiter moves {deferred / load.seconds:,.0f} jobs a second to delayed; "
+        f"the server used {cpu_share(load):.0%} of a core for {rate:,.0f} commands a second"
+    )
+    if cpu_share(load) < COSTLY_SHARE:
+        return evidence
+    return Diagnosis(
+        "load.costly",
+        Severity.SERIOUS,
+        "a rate limiter keeps the server busy",
+        evidence,
+        "This limiter does not stop the workers. They fetch every waiting job as fast as they can, "
+        "only to delay it, and all workers are told of each one.",
+        "run no more workers than the allowed rate needs: the others only add load\n"
+        + in_code(
+            "add jobs in smaller batches, or move to BullMQ 3 or newer, whose limiter leaves them "
+            "waiting"
+        ),
+    ).about(queue.queue)
 
 
 def _queues(activity: ServerActivity) -> Sequence[QueueSamples]:
@@ -195,7 +247,8 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         f"{rate:.0f} fetches a second found no job, and the server used {cpu_share(load):.0%} of a "
         f"core; the workers of {some(map(str, restless)) or 'some queue'} never wait for a second",
         f"An idle worker should ask every 5 s: a new job wakes it at once. {possible(causes)}",
-        "remove drainDelay, or set it to 5 or more; run the same release everywhere",
+        "synchronize the workers' clocks, and run the same release everywhere\n"
+        + in_code("remove drainDelay, or set it to 5 or more"),
     )
     return found.about(restless[0]) if len(restless) == 1 else found
 
@@ -250,9 +303,14 @@ def _diagnosis(
     what: str, seen: str, feature: Feature, queue: Queue | None, commands: Commands
 ) -> Diagnosis:
     why = f"{feature.why} Meanwhile all other clients wait, and their locks may expire."
+    do = in_code(feature.do)
+    if "waiting" in feature.states and feature is not SCRIPT:
+        do = f"run more workers until the backlog is short: the cost grows with it\n{do}"
+    elif "keys" in feature.commands:
+        do = f"stop that client, or give it another server\n{do}"
     if queue is None:
-        return Diagnosis("load.costly", Severity.SERIOUS, what, seen, why, feature.do)
-    do = f"{feature.do}\n{queue_task(commands, 'show', queue)}    shows how long its lists are"
+        return Diagnosis("load.costly", Severity.SERIOUS, what, seen, why, do)
+    do = f"{queue_task(commands, 'show', queue)}    shows how long its lists are\n{do}"
     return Diagnosis("load.costly", Severity.SERIOUS, what, seen, why, do).about(queue)
 
 
@@ -278,6 +336,9 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
             f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f} s"
         )
         found = _diagnosis("single commands block the server", seen, feature, queue, commands)
+        # Commands that recur are not over before a pause as long as their whole series.
+        if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
+            found = as_history(found, "single commands have blocked the server earlier")
         yield replace(found, since=since(activity, entries[-1].age))
 
 

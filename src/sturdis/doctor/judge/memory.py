@@ -9,7 +9,9 @@ from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
-from sturdis.doctor.judge.advice import queue_task
+from sturdis.doctor.judge import abandoned
+from sturdis.doctor.judge.advice import in_code, queue_task
+from sturdis.doctor.judge.libraries import Driver, driver_of
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import human_bytes
@@ -79,7 +81,7 @@ def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
 def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Add to the advice what stops the growth, which a limit only turns into refused writes."""
     large = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
-    steps = (step for share in large for step in _stop_growth(share))
+    steps = (step for share in large for step in _stop_growth(share, activity))
     return replace(diagnosis, do="\n".join(dict.fromkeys((diagnosis.do, *steps))))
 
 
@@ -101,8 +103,12 @@ def with_cleanup(
         steps.insert(0, f"{free}    deletes completed jobs and old events; it asks first")
     large = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
     steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
+    if abandoned.unused_queues(activity):
+        steps.append("remove the queues that queues.abandoned reports")
+        # The keys of queues that there was no time to read count as keys outside queues.
+        large = [share for share in large if share.queue or not activity.coverage.unread]
     steps += (step for share in large for step in _keep(share, commands))
-    steps += (step for share in large for step in _stop_growth(share))
+    steps += (step for share in large for step in _stop_growth(share, activity))
     return replace(diagnosis, do="\n".join(dict.fromkeys(steps)))
 
 
@@ -158,19 +164,22 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
         )
 
 
-def _stop_growth(share: MemoryShare) -> Iterator[str]:
+def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     """Yield what keeps a part of the data from filling the memory again."""
     if share.queue is None:
         return
     again = f"or {share.what} keep filling the memory"
     most = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
     if share.kind in RETENTION:
-        yield (
-            f"give the workers {RETENTION[share.kind]}: {{count: {most}}} (in Bull, the jobs "
-            f"{RETENTION[share.kind]}: {most}), {again}"
-        )
+        queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+        if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
+            yield in_code(f"give the jobs {RETENTION[share.kind]}: {most}, {again}")
+        else:
+            yield in_code(f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}")
+    elif share.kind == "events" and driver_of(activity.script_clients) is Driver.PYTHON:
+        yield in_code(f"return small results from jobs, or call queue.trimEvents({most}), {again}")
     elif share.kind == "events":
-        yield (
+        yield in_code(
             "return small results from jobs, or give every Queue streams: {events: {maxLen: "
             f"{most}}}}}, {again}"
         )

@@ -7,7 +7,8 @@ from itertools import islice
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge.advice import SHOWN, possible, since, some
+from sturdis.doctor.judge.advice import SHOWN, in_code, possible, since, some
+from sturdis.doctor.judge.libraries import library_of
 from sturdis.report import Severity
 from sturdis.units import printable
 
@@ -60,15 +61,17 @@ def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
         if name == "timeout" and not is_of_bull:
             yield "has the option timeout, which only Bull knows: the processor has to end itself"
         elif name in OF_WORKERS:
-            yield f"has the option {name}, which has no effect on a job: give it to the worker"
+            owner = "the queue or to process()" if is_of_bull else "the worker"
+            yield f"has the option {name}, which has no effect on a job: give it to {owner}"
         elif meant := _meant(name):
             yield f"has the option {printable(name)}, which has no effect, unlike {meant}"
     if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
         yield "has failed without a retry: its backoff needs attempts above 1"
     if "repeat" in job.options and not job.is_scheduled:
+        method = "add()" if is_of_bull else "upsertJobScheduler(), or add() before BullMQ 6"
         yield (
             "has the option repeat, but no scheduler added it: addBulk() and flows run it only "
-            "once. Use upsertJobScheduler(), or add() before BullMQ 6"
+            f"once. Use {method}"
         )
 
 
@@ -110,12 +113,18 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
     """Yield a diagnosis for jobs that lost their lock without stalling."""
     if not jobs:
         return
-    causes = (
-        MOVES_ITSELF,
-        "it calls moveToDelayed() or moveToWaitingChildren() without the token, or then returns",
-        "another client moved the job",
-        "the lock expired, as the event loop was blocked for lockDuration",
-    )
+    causes, fix = [MOVES_ITSELF], "end a job only by returning or throwing"
+    if not queue.after.is_of_bull:
+        causes.append(
+            "it calls moveToDelayed() or moveToWaitingChildren() without the token, or then returns"
+        )
+        fix += (
+            "; pass the token to moveToDelayed() and moveToWaitingChildren(), and then throw "
+            "DelayedError or WaitingChildrenError"
+        )
+    causes.append("another client moved the job")
+    causes.append("the lock expired, as the event loop was blocked for lockDuration")
+    lock_duration = library_of(queue, None).worker_option("lockDuration")
     yield Diagnosis(
         "jobs.moved",
         Severity.MINOR,
@@ -123,9 +132,7 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
         f"{queue.name}: {len(jobs)} sampled jobs ({some(job.id for job in jobs)}) have an error "
         f"such as: {printable(jobs[0].error)}",
         f"A worker finishes a job when its processor ends, and needs its lock. {possible(causes)}",
-        "end a job only by returning or throwing; pass the token to moveToDelayed() and "
-        "moveToWaitingChildren(), and then throw DelayedError or WaitingChildrenError; otherwise "
-        "raise lockDuration",
+        in_code(f"{fix}; otherwise raise {lock_duration}"),
         since=began,
         now=True,
     )

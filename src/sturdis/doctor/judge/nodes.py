@@ -11,7 +11,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
 from sturdis.doctor.judge.advice import some
-from sturdis.doctor.judge.connections import SOCKET_TIMEOUT
+from sturdis.doctor.judge.libraries import library_of
 from sturdis.doctor.judge.workers import RECONNECT_SECONDS
 from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
@@ -96,7 +96,7 @@ def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         silent = _silent_seconds(deployment, node)
         if silent is None or silent > HANG_SECONDS:
             continue
-        stopped = [queue.name for queue in activity.queues if _hangs(queue, activity, silent)]
+        stopped = [queue for queue in activity.queues if _hangs(queue, activity, silent)]
         if stopped:
             yield _hung(node["metadata"]["name"], silent, stopped, activity)
             return
@@ -116,9 +116,12 @@ def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool
     return silent <= history.last_work <= silent + NOTICE_SECONDS
 
 
-def _hung(node: str, silent: float, queues: Sequence[str], activity: ServerActivity) -> Diagnosis:
+def _hung(
+    node: str, silent: float, queues: Sequence[QueueSamples], activity: ServerActivity
+) -> Diagnosis:
+    names = some(queue.name for queue in queues)
     seen = (
-        f"{some(queues)}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
+        f"{names}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
         "waits for jobs or checks for stalled ones now"
     )
     severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
@@ -132,7 +135,8 @@ def _hung(node: str, silent: float, queues: Sequence[str], activity: ServerActiv
         seen,
         "Unless they ran on that node, they still wait on their connections to it. A lost node "
         "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
-        f"{do}\n{SOCKET_TIMEOUT}; or set proxy.everyNode: true in the spec",
+        f"{do}\nfor the next time, set proxy.everyNode: true in the spec\n"
+        + library_of(queues[0], activity).notice_dead_connections(),
     )
 
 

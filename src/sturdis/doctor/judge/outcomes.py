@@ -12,8 +12,9 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, is_scheduled
-from sturdis.doctor.judge.advice import possible, queue_task, since, some
+from sturdis.doctor.judge.advice import as_history, in_code, possible, queue_task, since, some
 from sturdis.doctor.judge.held import SAME_TIME_SECONDS
+from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.doctor.judge.misuse import MOVES_ITSELF
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -58,8 +59,11 @@ KNOWN_ERRORS: Sequence[KnownError] = (
         NO_HANDLER,
         "Bull gives a job to any process that handles the queue, and fails it there if that one "
         "has no handler for the job's name.",
-        "call queue.process for every job name, or for '*', in every process that handles the "
-        "queue, or use a queue for each name; also look for other deployments on this Redis",
+        "look for other deployments on this Redis, and give each its own database\n"
+        + in_code(
+            "call queue.process for every job name, or for '*', in every process that handles the "
+            "queue, or use a queue for each name"
+        ),
     ),
     KnownError(
         "Unexpected exit code",
@@ -70,20 +74,26 @@ KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
         "No function is exported in processor file",
         "The file of a sandboxed processor does not export the processor.",
-        "export it as module.exports, or as the default export",
+        in_code("export it as module.exports, or as the default export"),
     ),
     KnownError(
         "job started more than allowable limit",
         "Workers fetched these jobs more often than maxStartedAttempts allows: each stall, rate "
         "limit and moveToDelayed counts.",
-        "raise maxStartedAttempts, or put jobs back less often",
+        in_code("raise maxStartedAttempts, or put jobs back less often"),
     ),
     KnownError(
         "Promise timed out",
         "The jobs ran longer than their timeout option. Bull fails them, but does not stop them.",
-        "raise the timeout, or find what the jobs wait for",
+        f"find what the jobs wait for\n{in_code('raise the timeout')}",
     ),
 )
+
+_LIBRARY_ERRORS = (STALLED, *(known.sign for known in KNOWN_ERRORS))
+
+RECOVERED = "jobs failed earlier, and newer ones succeed"
+MIN_COMPLETED_SINCE = 10
+"""Jobs that must have completed since the last failure for the failures to be over."""
 
 
 def diagnose(
@@ -96,15 +106,24 @@ def diagnose(
         *_stalling(queue, history, failures, activity, commands),
         *_known(queue, failures, activity, commands),
     ]
-    yield from explained
-    signs = (STALLED, *(known.sign for known in KNOWN_ERRORS))
-    others = [one for one in failures if not one.error.startswith(signs)]
+    own_errors = (failure for failure in failures if failure.error.startswith(_LIBRARY_ERRORS))
+    newest = min((*_stalls(history).values(), *(failure.age for failure in own_errors)), default=0)
+    for finding in explained:
+        if isinstance(finding, Diagnosis) and newest >= HOUR and _has_recovered(history, newest):
+            yield as_history(finding, RECOVERED)
+        else:
+            yield finding
+    others = [one for one in failures if not one.error.startswith(_LIBRARY_ERRORS)]
     if not explained or 2 * len(others) > len(failures):
         yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
     yield from _looping(queue, history, activity, commands)
     yield from _ignored(queue, history, activity, commands)
     yield from _dropped(queue, history)
+
+
+def _has_recovered(history: History, failure_age: float) -> bool:
+    return sum(run.age < failure_age for run in history.runs) >= MIN_COMPLETED_SINCE
 
 
 def failures_of(queue: QueueSamples) -> list[Failure]:
@@ -124,8 +143,7 @@ def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
 
 def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
     """Return the library's errors that have a finding of their own."""
-    signs = (STALLED, *(known.sign for known in KNOWN_ERRORS))
-    return tuple(sign for sign in signs if _current(failures, sign))
+    return tuple(sign for sign in _LIBRARY_ERRORS if _current(failures, sign))
 
 
 def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
@@ -208,7 +226,7 @@ def _stalling(
     newest = min(stalls.values())
     fetched = newest + _ran(history)
     seen = f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
-    workers = activity.workers_of(queue.queue)
+    workers, library = activity.workers_of(queue.queue), library_of(queue, activity)
     survived = bool(workers) and all((one.age or 0) + 1 > fetched for one in workers)
     # Jobs that lose their worker or server together stall once, and at about the same time.
     is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
@@ -216,8 +234,8 @@ def _stalling(
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield (
             f"{seen}; they may run twice, or fail by maxStalledCount. If no worker was restarted "
-            f"then, one did not renew its locks, as when a job blocks the event loop: "
-            f"{LONGER_LOCKS}"
+            f"then, one did not renew its locks, as when a job blocks the event loop; "
+            f"{in_code(_longer_locks(library))}"
         )
         return
     if failed:
@@ -226,8 +244,8 @@ def _stalling(
     survived = survived and all((one.age or 0) - SAME_TIME_SECONDS > fetched for one in workers)
     if survived:
         seen += "; its workers have been connected since before that"
-    causes = _stall_causes(history, stalls, activity, survived=survived)
-    do = LONGER_LOCKS if survived else f"{LONGER_LOCKS}; {CLOSE_WORKERS}"
+    causes = _stall_causes(history, stalls, activity, library, survived=survived)
+    do = _stall_advice(library, survived=survived)
     yield Diagnosis(
         "jobs.stalling",
         Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
@@ -240,8 +258,30 @@ def _stalling(
     )
 
 
+def _longer_locks(library: Library) -> str:
+    advice = LONGER_LOCKS.replace("lockDuration", library.worker_option("lockDuration"))
+    return advice.replace("sandboxed processor", "process pool") if library.is_python else advice
+
+
+def _stall_advice(library: Library, *, survived: bool) -> str:
+    """Return the advice against stalls; `survived` rules out that workers were killed."""
+    environment, code = "give the workers more CPU, or fewer jobs at once", _longer_locks(library)
+    if not survived:
+        environment = (
+            "look for crashes and OOM kills of the workers; give them more memory and CPU, and "
+            "time to end their jobs before a stop"
+        )
+        code += "; await queue.close() on SIGTERM" if library.is_bull else f"; {CLOSE_WORKERS}"
+    return f"{environment}\n{library.change(code, in_n8n='raise QUEUE_WORKER_LOCK_DURATION')}"
+
+
 def _stall_causes(
-    history: History, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
+    history: History,
+    stalls: Mapping[str, float],
+    activity: ServerActivity,
+    library: Library,
+    *,
+    survived: bool,
 ) -> list[str]:
     uptime = activity.number("uptime_in_seconds")
     starts = (one.age for one in history.of_kind("active") if one.job in stalls)
@@ -252,7 +292,7 @@ def _stall_causes(
         (True, "the job blocks the worker's event loop"),
         (True, "the worker gets no CPU, or no reply from the server, for that long"),
         (not survived, "workers crash or are killed during jobs"),
-        (True, "nothing renews the lock (getNextJob, skipLockRenewal)"),
+        (library.is_node_bullmq, "nothing renews the lock (getNextJob, skipLockRenewal)"),
         (True, MOVES_ITSELF),
     )
     return [cause for applies, cause in causes if applies]
@@ -266,7 +306,7 @@ LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
     "without a renewal"
 )
-CLOSE_WORKERS = "await worker.close() on SIGTERM, and look for crashes and OOM kills"
+CLOSE_WORKERS = "await worker.close() on SIGTERM"
 
 
 def _stalls(history: History) -> dict[str, float]:
@@ -363,7 +403,13 @@ def _failing(
         do = f"{find}    shows them with their errors; remove the cause\n{retry}"
     why = "They have used up their attempts, and are not processed again by themselves."
     began = since(activity, failures[-1].age if failures else None)
-    yield Diagnosis("jobs.failing", Severity.CRITICAL, "most jobs fail", seen, why, do, since=began)
+    finding = Diagnosis(
+        "jobs.failing", Severity.CRITICAL, "most jobs fail", seen, why, do, since=began
+    )
+    is_over = _has_recovered(
+        queue.history or History(), failures[0].age if failures else share.last
+    )
+    yield as_history(finding, RECOVERED) if is_over else finding
 
 
 MANY_ATTEMPTS = 10
@@ -429,6 +475,9 @@ def _looping(
         if queue.after.waiting <= 1 or any(one.age < first for one in history.of_kind("completed")):
             yield seen
             return
+        fix = "let the processor give up by job.attemptsStarted"
+        if library_of(queue, activity).is_node_bullmq:
+            fix += ", or set maxStartedAttempts"
         yield Diagnosis(
             "jobs.looping",
             Severity.SERIOUS,
@@ -436,8 +485,7 @@ def _looping(
             f"{seen}; {queue.after.waiting} jobs are waiting",
             "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
             "job returns to the head of the queue.",
-            f"{queue_task(commands, 'show', queue.queue, job)}    shows it; let the processor "
-            "give up by job.attemptsStarted, or set maxStartedAttempts",
+            f"{queue_task(commands, 'show', queue.queue, job)}    shows it\n{in_code(fix)}",
             since=since(activity, first),
         )
 
@@ -469,8 +517,11 @@ def _ignored(
             f"finished job: {some({one.job for one in ignored})}",
             "While a job with that jobId is kept, completed or failed, add() reports success and "
             "adds nothing.",
-            "if they are meant to run again, set removeOnComplete and removeOnFail to true, or use "
-            f"the deduplication option instead of a jobId. Jobs that are kept already stay\n{free}",
+            f"if they are meant to run again:\n{free}\n"
+            + in_code(
+                "set removeOnComplete and removeOnFail to true, or use the deduplication option "
+                "instead of a jobId. Jobs that are kept already stay"
+            ),
             since=since(activity, ignored[0].age),
             now=True,
         )
@@ -500,9 +551,9 @@ def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> I
         yield (
             f"{queue.name}: {missing} of {queue.after.counter} adds left no job. They were "
             "removed, or ignored because a finished job is kept under the same jobId "
-            f"({some(job.id for job in finished)}). If they are meant to run again, set "
-            "removeOnComplete and removeOnFail to true; for the jobs that are kept already, "
-            f"{_free_ids(queue, commands)}"
+            f"({some(job.id for job in finished)}). If they are meant to run again, "
+            f"{_free_ids(queue, commands)}\n"
+            + in_code("set removeOnComplete and removeOnFail to true")
         )
 
 

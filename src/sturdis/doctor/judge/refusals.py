@@ -9,6 +9,8 @@ from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Denial, ServerActivity
+from sturdis.doctor.judge.advice import as_history
+from sturdis.doctor.judge.workers import NO_WORKER
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.precautions import RESTORE_FIRST
 from sturdis.report import Severity
@@ -46,6 +48,18 @@ def without_symptoms(
     """Return the diagnoses of queues, without those that the server's state explains."""
     is_stopped = any(one.id in STOPS_WRITES for one in of_server)
     return [one for one in of_queues if not (is_stopped and one.id in SYMPTOMS)]
+
+
+def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
+    """Point a queue without workers to the clients that the server refuses right now."""
+    is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
+    if not is_refusing or of_queue.what != NO_WORKER:
+        return of_queue
+    return replace(
+        of_queue,
+        why="The server refuses clients, which are probably its workers.",
+        do="do as clients.denied says; if those clients are others, start its workers",
+    )
 
 
 def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
@@ -180,9 +194,16 @@ def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Di
 
 
 LOG_IN = (
-    "set `password` (and `username`, if it has one) in the connection of every Queue, Worker, "
-    "QueueEvents and FlowProducer, and restart them; in a URL, percent-encode it"
+    "set the password (and the user name, if it has one) in the Redis URL or variables of every "
+    "producer and worker, and restart them; in a URL, percent-encode it"
 )
+ADD_USER = (
+    "correct the user name in the Redis URL or variables of these clients, or leave it out to log "
+    "in as default; or add that user to the server's ACL file: one that was only made by ACL "
+    "SETUSER is gone after a restart"
+)
+RETRY_SECONDS = 25
+"""A client that is still refused tries again within this time."""
 
 WHY_DENIED = "A client that cannot log in adds and processes no jobs. Stored jobs are safe."
 
@@ -217,23 +238,32 @@ def denial_notes(activity: ServerActivity) -> Iterator[str]:
 def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
     count = _new_errors(activity, "WRONGPASS")
     if repeated := [one for one in logins if one.count >= REPEATED]:
-        lines = (
-            f"{one.count} times as {one.user or 'a user that does not exist'}, {_last(one)}"
-            for one in repeated
-        )
+        lines = (f"{one.count} times as {_user(one)}, {_last(one)}" for one in repeated)
         seen = f"WRONGPASS: {joined(lines, SHOWN)}"
     elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
         seen = _rate(activity, "WRONGPASS", count)
     else:
         return
-    yield Diagnosis(
+    cause, do = "wrong user name or password, or the user is disabled", LOG_IN
+    if repeated and all(denial.is_user_missing for denial in repeated):
+        cause, do = "the server does not have their user", ADD_USER
+    elif repeated and all(denial.user for denial in repeated):
+        cause = "wrong password, or the user is disabled"
+    is_acute = bool(count) or not _has_bullmq_client(activity)
+    finding = Diagnosis(
         "clients.denied",
-        Severity.CRITICAL if count or not _has_bullmq_client(activity) else Severity.SERIOUS,
-        "clients are refused: wrong user name or password, or the user is disabled",
+        Severity.CRITICAL if is_acute else Severity.SERIOUS,
+        f"clients are refused: {cause}",
         seen,
         WHY_DENIED,
-        f"{LOG_IN}. If these clients are not yours, close the port to them",
+        f"{do}. If these clients are not yours, close the port to them",
     )
+    is_over = not is_acute and all(denial.age > RETRY_SECONDS for denial in logins)
+    yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
+
+
+def _user(denial: Denial) -> str:
+    return denial.user or ("a user that does not exist" if denial.is_user_missing else "some user")
 
 
 def _last(denial: Denial) -> str:

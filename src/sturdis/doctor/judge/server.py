@@ -21,7 +21,8 @@ from sturdis.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
-from sturdis.doctor.judge import data, jobs, memory, refusals, transactions
+from sturdis.doctor.judge import abandoned, data, jobs, memory, refusals, transactions
+from sturdis.doctor.judge.advice import as_history
 from sturdis.doctor.judge.data import DataFiles
 from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.invocation import sturdis
@@ -266,19 +267,23 @@ def _has_room(deployment: DeploymentFacts, free: int) -> bool:
 def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     info = {} if isinstance(facts.info, Unseen) else facts.info
     count = info.get("evicted_keys", "0")
-    if count != "0":
-        yield Diagnosis(
-            "keys.evicted",
-            CRITICAL,
-            "keys were evicted",
-            f"evicted_keys {count} since the server started; maxmemory-policy is now "
-            f"{info.get('maxmemory_policy', 'unknown')}",
-            "At the memory limit, any policy but noeviction silently deletes keys, among them "
-            "BullMQ's jobs, locks and counters.",
-            f"{stop_evictions(spec, facts)}\nDo so at once. Then, {RESTORE_FIRST}\n"
-            "Compare the producers' records with the queues, and let the application add its "
-            "schedulers again. The count is reset when the server restarts",
-        )
+    if count == "0":
+        return
+    policy = info.get("maxmemory_policy", "unknown")
+    is_over = policy == "noeviction"
+    stop = "" if is_over else f"{stop_evictions(spec, facts)}\nDo so at once. Then, "
+    yield Diagnosis(
+        "keys.evicted",
+        SERIOUS if is_over else CRITICAL,
+        "keys were evicted under an earlier policy" if is_over else "keys were evicted",
+        f"evicted_keys {count} since the server started; maxmemory-policy is now {policy}",
+        "At the memory limit, any policy but noeviction silently deletes keys, among them "
+        "BullMQ's jobs, locks and counters.",
+        f"{stop}{RESTORE_FIRST}\n"
+        "Compare the producers' records with the queues, and let the application add its "
+        "schedulers again. The count is reset when the server restarts",
+        now=not is_over,
+    )
 
 
 LOSSES = ids_with(Trait.LOST_JOBS)
@@ -316,10 +321,12 @@ def _diagnose_running(
         if jobs.is_only_paused(activity):
             found = [one for one in found if one.id != "bullmq.formats"]
         yield from refusals.with_error_rates(found, activity, facts.commands)
-        yield from refusals.diagnose_denied(facts, activity)
+        denied = list(refusals.diagnose_denied(facts, activity))
+        yield from denied
         yield from transactions.diagnose(activity, facts.commands)
         of_queues = jobs.diagnose_queues(activity, facts.commands)
-        yield from refusals.without_symptoms(of_queues, found)
+        for diagnosis in refusals.without_symptoms(of_queues, found):
+            yield refusals.with_denials(diagnosis, denied)
         is_managed = bool(hidden_settings(facts))
         yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
         config = facts.config if isinstance(facts.config, Mapping) else {}
@@ -369,6 +376,15 @@ def _with_advice(
         return memory.with_cleanup(shown, activity, facts.commands, raise_limit(spec, facts))
     if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
         return memory.with_retention(memory.with_shares(diagnosis, activity), activity)
+    if diagnosis.id == "keys.expiry":
+        return abandoned.without_expiry_advice(diagnosis, facts)
+    if diagnosis.id == "clients" and isinstance(activity, ServerActivity):
+        has_room = 2 * activity.number("connected_clients") < activity.number("maxclients")
+        has_stopped = activity.number("rejected_connections") and not activity.risen(
+            "rejected_connections"
+        )
+        if has_room and has_stopped:
+            return as_history(diagnosis, "connections were rejected earlier")
     if diagnosis.id == "persistence.write":
         do = (
             "do not restart; fix the disk first: free space, or the I/O errors in the server's "

@@ -4,12 +4,13 @@ from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from sturdis.bullmq.queues import unfinished
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.doctor.history import Event, History
-from sturdis.doctor.judge.advice import jobs_are, possible, queue_task, since, some
-from sturdis.doctor.judge.waiting import RESTART
+from sturdis.doctor.judge.advice import in_code, jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge.waiting import RESTART, limit_option
 from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
@@ -86,9 +87,8 @@ def backlog(
     waiting, found = queue.after.waiting, rates(queue)
     if queue.history and queue.history.limits.deferred >= BACKLOG_JOBS:
         return _deferred(queue, queue.history)
-    if queue.after.is_paused or waiting < BACKLOG_JOBS or found is None or not found.fetched:
-        return None
-    if waiting / found.fetched < BACKLOG_SECONDS:
+    is_long = not queue.after.is_paused and waiting >= BACKLOG_JOBS
+    if not (is_long and found and found.fetched) or waiting / found.fetched < BACKLOG_SECONDS:
         return None
     cause, do = _cause(queue, activity, found)
     seen = (
@@ -96,12 +96,15 @@ def backlog(
         f"{_rate(found.arriving)} arrived and {_rate(found.fetched)} were fetched"
     )
     watch = f"{do}\n{queue_task(commands, 'show', queue.queue)}    shows whether it shrinks"
-    waits = [job.waited for job in queue.history.waiting] if queue.history else []
+    history = queue.history or History()
+    waits = [job.waited for job in history.waiting or history.prioritized]
     oldest = max(waits, default=None)
     was_burst = (oldest or 0) < BURST_SECONDS and waiting <= queue.before.waiting
     began = since(activity, oldest)
     if found.is_growing and not was_burst:
         seen += f"; a new job waits {lasting(waiting / found.fetched)}"
+        if max(oldest or 0, waiting / found.fetched) < BURST_SECONDS:
+            return f"{seen}; so far this may be a burst. {cause}"
         seen += _until_full(queue, activity, found.arriving - found.fetched)
         what = "a backlog grows"
         return Diagnosis("queue.backlog", Severity.SERIOUS, what, seen, cause, watch, since=began)
@@ -119,12 +122,25 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
         f"{queue.name}: its rate limit has moved {history.limits.deferred} jobs to delayed; the "
         f"last delayed job is due in {lasting(last)}"
     )
-    before, after = (one.counts.get("delayed", 0) for one in (queue.before, queue.after))
-    do = "raise the limiter's max, or add fewer jobs: more workers change nothing"
-    if last < BACKLOG_SECONDS or (after <= before and last < DRAIN_SECONDS):
-        return f"{seen}. Bull delays all jobs above the limit; if that is too slow, {do}"
-    why = "Jobs arrive faster than the limiter option of Bull allows, and it delays the excess."
-    return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, why, do)
+    added = queue.after.counter - queue.before.counter
+    is_growing = added > 0 and unfinished(queue.after.counts) > unfinished(queue.before.counts)
+    if not added:
+        seen += "; no job was added between the samples"
+    do = (
+        f"more workers change nothing; {in_code('raise the max of the limiter, or add fewer jobs')}"
+    )
+    why = (
+        "The limiter delays all jobs above its rate, one by one, so a large batch also takes the "
+        "server's CPU until it has been moved."
+    )
+    if is_growing and last >= BURST_SECONDS:
+        why = f"Jobs arrive faster than the limiter allows. {why}"
+        return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, why, do)
+    if last < DRAIN_SECONDS:
+        return f"{seen}. {why} If the rate is too low, {do}"
+    return Diagnosis(
+        "queue.backlog", Severity.MINOR, "a backlog drains slowly", seen, why, do, now=True
+    )
 
 
 def _rate(per_second: float) -> str:
@@ -139,7 +155,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple
     history, looks = queue.history or History(), (queue.before, queue.after)
     limits, active = history.limits, [one.counts.get("active", 0) for one in looks]
     more_workers = "run more workers, or raise their concurrency"
-    raise_limit = "raise the rate limit (limiter of the workers, or setGlobalRateLimit)"
+    raise_limit = in_code(f"raise the rate limit ({limit_option(queue)})")
     is_counted = limits.used > 0 or any(one.is_limited for one in looks)
     # Workers that are the bottleneck always have a job.
     idled = any(one.is_limited and not one.counts.get("active") for one in looks)
@@ -152,14 +168,14 @@ def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple
     if queue.is_at_concurrency:
         return (
             f"The queue's global concurrency of {limits.concurrency} is used up.",
-            "raise it with queue.setGlobalConcurrency(): more workers change nothing",
+            in_code("raise it with queue.setGlobalConcurrency(): more workers change nothing"),
         )
     capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), found)
     if is_counted:
         causes = possible(("the queue's rate limit is reached", "the workers are too few"))
         return (
             f"{capacity} {causes}",
-            f"{raise_limit} if it is about this rate; else {more_workers}",
+            f"unless the limit is about this rate, {more_workers}\n{raise_limit}",
         )
     return f"The workers are too few or too slow. {capacity}", more_workers
 
@@ -222,8 +238,9 @@ def starved(
         f"{_duration(max(0, median(waits)))}",
         "Jobs without a priority go before all that have one, and then the lower number first. "
         "The others only run when none of those waits.",
-        "give every job of the queue a priority, use a queue of its own, or run more workers\n"
-        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
+        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them; run "
+        "more workers\n"
+        + in_code("give every job of the queue a priority, or use a queue of its own"),
         since=since(activity, waited) if activity else None,
     )
 
@@ -251,6 +268,9 @@ def overlong(
     usual = max(OVERLONG_SECONDS, OVERLONG_FACTOR * max(durations))
     if not (old := {job: age for job, age in ages.items() if age >= usual}):
         return
+    causes = ["it awaits something that never answers", "it is a longer kind of job"]
+    if queue.after.is_of_bull:
+        causes.insert(1, "it never calls done()")
     show = queue_task(commands, "show", queue.queue, max(old, key=old.__getitem__))
     yield Diagnosis(
         "jobs.overlong",
@@ -260,14 +280,7 @@ def overlong(
         f"for up to {lasting(max(old.values()))} ({some(old)}); the last {len(durations)} that "
         f"completed took at most {_duration(max(durations))}",
         "A job has no timeout: it keeps its lock and its worker's slot until the processor "
-        "returns. "
-        + possible(
-            (
-                "it awaits something that never answers",
-                "it never calls done()",
-                "it is a longer kind of job",
-            )
-        ),
+        f"returns. {possible(causes)}",
         f"{show}    shows the oldest. {RESTART}",
         since=since(activity, max(old.values())) if activity else None,
     )

@@ -7,7 +7,7 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Limits
 from sturdis.doctor.judge import memory, workers
-from sturdis.doctor.judge.advice import jobs_are, on_key, queue_task, since
+from sturdis.doctor.judge.advice import in_code, jobs_are, on_key, queue_task, since
 from sturdis.doctor.judge.workers import CHECK_SECONDS, NOT_NOW, RECONNECT_SECONDS, WORKERS_SHOWN
 from sturdis.report import Severity
 from sturdis.units import lasting
@@ -75,8 +75,7 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
 
 
 STOP_ONE_WORKER = (
-    "if a shutdown handler calls queue.pause(), the next deployment pauses all workers again: call "
-    "worker.close() instead, or queue.close() in Bull"
+    "if a shutdown handler calls queue.pause(), the next deployment pauses all workers again"
 )
 
 
@@ -88,6 +87,7 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
     held = min(pauses[-1].age, unserved) if pauses and unserved is not None else unserved
     by = queue.after.paused_by
     quoted = by.replace("`", "'")  # in backticks it is not wrapped, so it cannot start a line
+    close = in_code(f"call {'queue' if queue.after.is_of_bull else 'worker'}.close() there instead")
     who = f"It was paused `{quoted}`" if by else "Somebody paused it"
     return Diagnosis(
         "queue.paused",
@@ -95,8 +95,8 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
         "jobs are waiting in a paused queue",
         f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
         f"{who}. It stays paused until it is resumed, also if workers or the server are restarted.",
-        f"{queue_task(commands, 'resume', queue.queue)}    if nobody needs the pause any more; or "
-        "call queue.resume() in your application" + ("" if by else f"\n{STOP_ONE_WORKER}"),
+        f"{queue_task(commands, 'resume', queue.queue)}    if nobody needs the pause any more"
+        + ("" if by else f"\n{STOP_ONE_WORKER}; {close}"),
         since=since(activity, held),
         now=True,
     )
@@ -115,15 +115,15 @@ def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
 
 
 HANGS = (
-    "they hang: in a request without a timeout, a promise that never settles, a done() that is "
-    "never called, or waiting for a job of the same queue"
+    "they hang: in a request without a timeout, a promise that never settles, or waiting "
+    "for a job of the same queue"
 )
 
 FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart and upgrade them"
 
 RESTART = (
-    "If they hang, set timeouts in the job and restart the workers: the jobs then stall, and "
-    "run again unless they exceed maxStalledCount (1 by default, 0 in n8n)"
+    "If they hang, restart the workers: the jobs then stall, and run again unless they exceed "
+    "maxStalledCount (1 by default, 0 in n8n). Timeouts in the job need a change of code"
 )
 """Advice about active jobs that do not end."""
 
@@ -149,7 +149,7 @@ def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) ->
         "queue.setGlobalConcurrency() limits the active jobs of all workers together, so further "
         "workers change nothing. It is stored in Redis, and stays when the call is removed.",
         f"{_find_active(queue, commands)}    lists the active jobs. {RESTART}. If they are meant "
-        "to take so long, raise the limit, or call queue.removeGlobalConcurrency()",
+        f"to take so long, {in_code('raise the limit, or call queue.removeGlobalConcurrency()')}",
         since=since(activity, min(busy, queue.standstill.waited or busy)),
     )
 
@@ -160,7 +160,7 @@ def _find_active(queue: QueueSamples, commands: Commands) -> str:
 
 CALL_DONE = (
     "No completed job is seen, and Bull waits for done() if the processor has a second parameter, "
-    "even an async one: remove that parameter or call it, and restart the workers"
+    "even an async one; with a change of code: remove that parameter or call it"
 )
 
 
@@ -183,14 +183,15 @@ def _busy(
     if not connected:
         seen += "; no connection has a worker's name, so they may have just stopped"
     done = f"{CALL_DONE}. " if _may_lack_done(queue) else ""
+    hangs = f"{HANGS}, or for a call of done()" if queue.after.is_of_bull else HANGS
     if still.busy < LONG_SECONDS:
-        return f"{seen}. {done}If they should be done by now, {HANGS}. {FREE_SLOTS}"
+        return f"{seen}. {done}If they should be done by now, {hangs}. {FREE_SLOTS}"
     return Diagnosis(
         "workers.busy",
         Severity.SERIOUS,
         "jobs are waiting, and all workers are busy with long jobs",
         seen,
-        f"These jobs are locked. Unless they are meant to take so long, {HANGS}. {FREE_SLOTS}."
+        f"These jobs are locked. Unless they are meant to take so long, {hangs}. {FREE_SLOTS}."
         if queue.after.is_worked_on
         else "The locks of these jobs have expired, and the workers are connected: they compute "
         "without a pause, or hang.",
@@ -198,6 +199,16 @@ def _busy(
         "take so long, run more workers, or raise their concurrency",
         since=since(activity, min(still.busy, still.waited or still.busy)),
     )
+
+
+def limit_option(queue: QueueSamples) -> str:
+    """Return the option or call with which the application sets this queue's rate limit."""
+    limits = queue.history.limits if queue.history else Limits()
+    if limits.is_manual:
+        return "rateLimit()"
+    if limits.rate:
+        return "queue.setGlobalRateLimit()"
+    return f"the limiter option of the {'queue' if queue.after.is_of_bull else 'workers'}"
 
 
 def _limited(
@@ -224,7 +235,7 @@ def _limited(
         seen,
         why,
         f"if that is not meant, {end}    ends the limit; restart workers that still sleep. The "
-        "worker's limiter option, or queue.setGlobalRateLimit(), sets the next one",
+        f"application's code sets the next one, with {limit_option(queue)}",
         since=since(activity, workers.unserved_for(queue)),
         now=True,
     )

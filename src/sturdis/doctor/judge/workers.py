@@ -10,9 +10,10 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History
-from sturdis.doctor.judge import connections, memory
-from sturdis.doctor.judge.advice import SHOWN, jobs_are, possible, queue_task, since, some
-from sturdis.doctor.judge.connections import POLL_SECONDS, SOCKET_TIMEOUT
+from sturdis.doctor.judge import connections, libraries, memory
+from sturdis.doctor.judge.advice import SHOWN, in_code, jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge.connections import POLL_SECONDS
+from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting
@@ -31,6 +32,8 @@ SPELLINGS = 20
 
 WORKERS_SHOWN = 3
 """Connections that a message names."""
+
+NO_WORKER = "jobs are waiting, and no worker is connected"
 
 ONLY_PRODUCERS = "its workers have stopped, and these are producers, which Bull 3 also names"
 
@@ -148,8 +151,8 @@ def _no_scheduler(queue: QueueSamples, activity: ServerActivity, commands: Comma
         f"{standstill(queue, activity)}; the queue has the delay stream of BullMQ 1",
         "In BullMQ 1 only a QueueScheduler moves delayed, repeatable, rate-limited and retried "
         "jobs on, and recovers stalled ones. Workers do that themselves from BullMQ 2.",
-        f"run new QueueScheduler(name, {{connection}}) for the queue, or upgrade BullMQ\n"
-        f"{queue_task(commands, 'show', queue.queue)}    shows the overdue jobs",
+        f"{queue_task(commands, 'show', queue.queue)}    shows the overdue jobs\n"
+        + in_code("run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ"),
     )
 
 
@@ -166,7 +169,7 @@ def _not_woken(
     if _only_overdue(queue):
         return _late_clock(queue, seen, commands)
     if counts.get("waiting") if on_list else history.has_marker:
-        return _other_keys(seen)
+        return _other_keys(seen, library_of(queue, activity))
     longest = min(worker.idle for worker in blocked)
     if max(longest, queue.standstill.waited) < POLL_SECONDS:
         return f"{seen}; nothing woke them, so they fetch when drainDelay (5 s) is over"
@@ -192,16 +195,21 @@ def _not_woken(
     )
 
 
-def _other_keys(seen: str) -> Diagnosis:
+def _other_keys(seen: str, library: Library) -> Diagnosis:
+    option = (
+        "the keyPrefix option of ioredis" if library.may_be_ioredis else "a client's key prefix"
+    )
     return Diagnosis(
         "workers.prefix",
         Severity.CRITICAL,
         "workers have the queue's name, but wait on other keys",
         seen,
         "The key that wakes this queue's workers is not empty, so a read of it would not block. "
-        "The keyPrefix option of ioredis changes a worker's keys, but not its name.",
-        "remove keyPrefix from the workers' connection, and give workers and producers the same "
-        "prefix option; the jobs are intact",
+        f"With {option}, a worker has other keys but the same name.",
+        in_code(
+            f"remove {option} from the workers' connection, and give workers and producers the "
+            "same prefix option; the jobs are intact"
+        ),
     )
 
 
@@ -236,13 +244,10 @@ def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
 
 def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
     known = _defects(queue, activity)
-    return f", and upgrade BullMQ to {known[0].better} or newer" if known else ""
+    return "\n" + in_code(f"upgrade BullMQ to {known[0].better} or newer") if known else ""
 
 
-LEAVE_REPLICAS = (
-    "give the connections of workers and producers reconnectOnError: (error) => "
-    "error.message.includes('READONLY') && 2, so that they follow the next failover"
-)
+LEAVE_REPLICAS = libraries.LEAVE_REPLICAS
 
 
 def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
@@ -255,7 +260,8 @@ def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: st
         "A failover ends a worker's blocking read, so that connection follows the new master. The "
         "one for its commands stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        f"restart the workers; the jobs are intact\n{LEAVE_REPLICAS}",
+        f"restart the workers; the jobs are intact\n"
+        f"{library_of(queue, activity).follow_failovers()}",
     )
 
 
@@ -279,39 +285,50 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         f"worker has read or checked for stalled jobs for {lasting(seconds)}",
         "The server has answered their last read, and an idle worker would read again at once. "
         f"Such a worker logs nothing, and passes its health checks. {possible(causes)}",
-        f"restart the workers; the jobs are intact\n{SOCKET_TIMEOUT}\n"
-        "on a serverless platform, move the workers to a process that always runs",
+        "restart the workers; the jobs are intact\n"
+        "on a serverless platform, move the workers to a process that always runs\n"
+        + library_of(queue, activity).against_dropped_connections(),
     )
+
+
+def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    workers = activity.workers_of(queue.queue)
+    if not workers:  # a worker that is paused or suspended keeps its connection
+        yield from _defect_causes(queue, activity)
+        yield "it did not reconnect after losing the server"
+        if isinstance(activity.clients, Unseen) or activity.nameless_workers:
+            yield "it is paused, or its event loop is blocked"
+        return
+    if queue.after.is_of_bull:
+        yield "queue.pause(true) was called"
+        yield "the connection has lazyConnect, which Bull does not support"
+        yield "createClient returns a shared connection for bclient"
+        if not any(worker.has_fetched for worker in workers):
+            yield ONLY_PRODUCERS
+    else:
+        yield "worker.pause() was called"
+        if not all(worker.has_fetched for worker in workers):
+            yield "run() was never called (autorun: false)"
+    if not _ignores_jobs(queue):  # a check for stalled jobs needs a running event loop
+        yield "the process is suspended, or its event loop is blocked"
+    yield "a reply was lost when its connection was cut"
+    yield from _defect_causes(queue, activity)
 
 
 def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
     workers = activity.workers_of(queue.queue)
-    causes = [
-        "worker.pause() was called, or run() never was (autorun: false)",
-        "the process is suspended, or its event loop is blocked",
-        "a reply was lost when its connection was cut",
-        *_defect_causes(queue, activity),
-    ]
-    if queue.after.is_of_bull:
-        causes[0] = (
-            "queue.pause(true) was called; the connection has lazyConnect, which Bull does not "
-            "support; createClient returns a shared connection for bclient"
-        )
-    if not workers:  # a worker that is paused or suspended keeps its connection
-        causes = [*_defect_causes(queue, activity), "it did not reconnect after losing the server"]
-        if isinstance(activity.clients, Unseen) or activity.nameless_workers:
-            causes.append("it is paused, or its event loop is blocked")
-    do = f"restart the workers{_upgrade(queue, activity)}"
-    if queue.after.is_of_bull:
-        do = f"remove lazyConnect, give bclient a connection of its own, and {do}"
-        if workers and not any(worker.has_fetched for worker in workers):
-            causes.append(ONLY_PRODUCERS)
-            do += ", or start them"
-    elif workers:
-        do = f"if they were paused on purpose, call worker.resume(); otherwise {do}"
+    causes = list(_idle_causes(queue, activity))
+    do = "restart the workers"
+    if ONLY_PRODUCERS in causes:
+        do += ", or start them"
+    elif workers and not queue.after.is_of_bull:
+        do += ", unless the application has paused them and will call worker.resume()"
     if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
         do += f"; or only make them reconnect: {'; '.join(kills)}"
+    do += _upgrade(queue, activity)
+    if queue.after.is_of_bull:
+        do += "\n" + in_code("remove lazyConnect, and give bclient a connection of its own")
     evidence = (
         _connections(workers)
         if workers
@@ -352,7 +369,9 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
     there = str(theirs) if theirs.db == ours.db or theirs.db else f"{theirs} (this database)"
     do = f"if these workers are meant for these jobs, give them the producer's {differs}"
     if theirs.prefix != ours.prefix:
-        do += f": prefix: {ours.prefix!r}, and no keyPrefix on any connection"
+        do += f": prefix: {ours.prefix!r}"
+        if libraries.Library(driver=libraries.driver_of(activity.named_for(theirs))).may_be_ioredis:
+            do += ", and no keyPrefix on any connection"
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
@@ -366,19 +385,28 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
 
 
 def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    causes = ["its workers have stopped, or were never started", "they cannot connect"]
-    causes.append("they use another server, database, prefix or queue name")
-    start = "start its workers; if they run, look for connection errors in their log"
+    library = library_of(queue, activity)
     was_served = queue.history is not None and queue.history.last_work is not None
+    # Workers with another database, prefix or queue name would be among the connections.
+    may_be_here = (
+        isinstance(activity.clients, Unseen) or activity.listened_to or activity.nameless_workers
+    )
+    causes = [
+        "its workers have stopped" + ("" if was_served else ", or were never started"),
+        "they cannot connect",
+        "they use another server" + (", database, prefix or queue name" if may_be_here else ""),
+    ]
+    start = "start its workers; if they run, look for connection errors in their log"
     if was_served or queue.after.is_of_bull:  # Bull leaves no trace of a removed job
         causes.append("their connections were dropped on the way, and they have not noticed")
-        start += f". If they run and log nothing, restart them, and {SOCKET_TIMEOUT}"
+        start += ". If they run and log nothing, restart them, and "
+        start += library.against_dropped_connections()
     if queue.standstill.checked is not None and _defects(queue, activity):
         causes += _defect_causes(queue, activity)
         start = f"start its workers, or restart them if they run{_upgrade(queue, activity)}"
     if replica := connections.former_master(queue, activity):
         causes.insert(0, f"they are still on the former master, which answers READONLY: {replica}")
-        start = f"restart the workers, or start them\n{LEAVE_REPLICAS}"
+        start = f"restart the workers, or start them\n{library.follow_failovers()}"
     if queue.queue in activity.only_named:
         causes.append("queue.process() was not called, or has a connection with lazyConnect")
         start = "start its workers: they must call queue.process(), without lazyConnect"
@@ -386,7 +414,7 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
-        "jobs are waiting, and no worker is connected",
+        NO_WORKER,
         f"{standstill(queue, activity)}; {_absence(queue, activity)}",
         possible(causes),
         NOT_NOW if memory.is_full(activity) else f"{start}\n{look}",

@@ -248,6 +248,7 @@ def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
         host=who.get("addr", "").rpartition(":")[0],
         count=infos.number(fields, "count"),
         age=int(age) if age.isdecimal() else 0,
+        is_user_missing=bool(users) and user not in users,
     )
 
 
@@ -291,6 +292,7 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
             library=fields.get("lib-name", ""),
             pending=infos.number(fields, "omem"),
             queued=infos.number(fields, "qbuf"),
+            is_anonymous_resp3=fields.get("lib-name") == "" and fields.get("resp") == "3",
             age=infos.number(fields, "age") if "age" in fields else None,
             db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
         )

@@ -1,0 +1,85 @@
+"""Flushes, abandoned queues, missing users and Python workers, on a real server."""
+
+import asyncio
+
+import pytest
+from bullmq import Worker
+
+from sturdis.address import Address
+from sturdis.bullmq.queues import Queue
+from sturdis.doctor.observe.server import watch_server
+from sturdis.errors import AccessError
+from sturdis.precautions import RESTORE_FIRST
+from sturdis.redis import queues
+from sturdis.redis.client import Link
+from tests.support.examining import SETTINGS, add, examined, told, type_commands
+from tests.support.faults import url_of
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data", *SETTINGS) as started:
+        yield started
+
+
+def test_flush_is_reported_while_nobody_is_connected(server):
+    asyncio.run(add(url_of(server), 3))
+    server.call("FLUSHDB")
+    finding = told(examined(server), "keys.flushed")
+    assert finding.is_wrong_now
+    assert finding.do.startswith(RESTORE_FIRST)
+
+
+def test_advice_on_abandoned_queues_deletes_only_empty_ones(server, tmp_path):
+    # Stand-ins for the keys that closed queues of Bull and BullMQ leave.
+    server.call_all(("SET", f"bull:order-{number}:id", 1) for number in range(1100))
+    server.call_all(
+        ("HSET", f"bull:order-{number}:meta", "opts.maxLenEvents", 10_000) for number in range(500)
+    )
+    advice = told(examined(server), "queues.abandoned").do
+    asyncio.run(add(url_of(server), 2, "order-7"))
+    server.call("HSET", "bull:order-8:meta", "paused", 1)
+    server.call("SET", "bull:order-9:stalled-check", 1)
+    server.call("SET", "bull:order-7:de:id", 2)
+    server.call("SET", "bull:mails:id", 5)
+    in_use = {*server.call("KEYS", "bull:order-[789]:*"), *server.call("KEYS", "bull:mails:*")}
+    type_commands(advice, tmp_path)
+    assert set(server.call("KEYS", "*")) == in_use
+    assert server.call("LLEN", "bull:order-7:wait") == 2
+
+
+def test_missing_user_is_not_called_a_wrong_password(server):
+    address = Address(LOOPBACK, server.port, username="shop", password="secret")
+    for _attempt in range(3):
+        with pytest.raises(AccessError), Link(address) as link:
+            link.call("PING")
+    finding = told(examined(server), "clients.denied")
+    assert "does not have their user" in finding.what
+    assert "password" not in finding.do
+
+
+def test_python_worker_counts_once(server):
+    address = Address(LOOPBACK, server.port)
+
+    async def count_workers():
+        started, finish = asyncio.Event(), asyncio.Event()
+
+        async def process(_job, _token):
+            started.set()
+            await finish.wait()
+
+        await add(url_of(server), 1)
+        worker = Worker("mails", process, {"connection": url_of(server)})
+        try:
+            await started.wait()
+            activity = await asyncio.to_thread(watch_server, address, seconds=0.1)
+            with Link(address) as link:
+                return len(activity.workers_of(Queue("bull", "mails"))), len(queues.workers(link))
+        finally:
+            finish.set()
+            await worker.close()
+
+    assert asyncio.run(count_workers()) == (1, 1)
