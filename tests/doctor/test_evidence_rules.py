@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.bullmq.queues import Queue
+from sturdis.cli.shared.findings import report
 from sturdis.doctor.facts import Denial, Load, QueueSample, QueueSamples, SlowCommand
 from sturdis.doctor.history import Event, History, Job, Limits
 from sturdis.doctor.judge.outcomes import STALLED
@@ -115,6 +116,11 @@ def test_evictions_under_an_earlier_policy_rank_below_a_pause():
     paused, evicted = found(replace(server, server=replace(server.server, info=info)))
     assert (paused.id, evicted.id) == ("queue.paused", "keys.evicted")
     assert "config set" not in evicted.do
+
+
+def test_command_in_a_note_keeps_its_own_line():
+    printed = report("server", "no problems", ["note: jobs failed\nsturdis queues retry mails"], [])
+    assert printed.splitlines()[-1] == "  sturdis queues retry mails"
 
 
 def refused_login(age):

@@ -44,10 +44,7 @@ def report(
     """
     width = columns(sys.stdout)
     notes = [
-        _entry(entry, width)
-        if isinstance(entry, Entry)
-        else "\n".join(wrapped(entry, width, INDENT))
-        for entry in aside
+        _entry(entry, width) if isinstance(entry, Entry) else remarks([entry]) for entry in aside
     ]
     counts = [part for line in summary.split("\n") for part in wrapped(line, width, INDENT)]
     parts = [target, "\n".join(counts), *(["\n".join(notes)] if notes else [])]

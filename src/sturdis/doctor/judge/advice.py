@@ -62,7 +62,7 @@ def in_code(step: str) -> str:
 
 def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
     """Return the diagnosis of an error that has stopped, which ranks below present problems."""
-    return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, now=False)
+    return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)
 
 
 def possible(causes: Iterable[str]) -> str:

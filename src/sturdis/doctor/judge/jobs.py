@@ -247,6 +247,7 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
         f"{commands.sturdis('queues check')}    names keys that do not belong\n"
         "the log of workers and producers may have the message; run one release everywhere",
+        is_over=after <= before,
     )
 
 

@@ -282,7 +282,7 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         f"{stop}{RESTORE_FIRST}\n"
         "Compare the producers' records with the queues, and let the application add its "
         "schedulers again. The count is reset when the server restarts",
-        now=not is_over,
+        is_over=is_over,
     )
 
 
