@@ -1,1 +1,1 @@
-"""`apply`: bring a cluster to a spec."""
+"""`apply`: create or update a Kubernetes deployment so that it matches a spec."""

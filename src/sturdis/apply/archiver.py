@@ -1,4 +1,4 @@
-"""Finds out from the archiver's pod and log why it stores nothing."""
+"""Checks the archiver's pod and log after an apply, and starts the first test restore."""
 
 import re
 import threading
@@ -26,14 +26,14 @@ BEHIND = re.compile(
     r"falls behind, and tries again: (?P<what>the archive at .*)\n +why: +(?P<why>.*)"
 )
 UP_TO_DATE = "up to date again"
-"""What an archiver prints; cli/archive/notices.py has the sentences."""
+"""Patterns for the archiver's log messages, which cli/archive/notices.py writes."""
 
 
 class Archiving(Struct, frozen=True):
     """The state of an archiver."""
 
     is_known: bool
-    """Whether it has logged anything yet."""
+    """False while it is too early to tell: it has logged nothing, and shows no problem."""
     trouble: Trouble | None = None
 
 
@@ -70,9 +70,9 @@ def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
 
 def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
     """Return an archiver's state, given its pod and the end of its log."""
-    found = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
-    if found:
-        first = found[0]
+    pod_troubles = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
+    if pod_troubles:
+        first = pod_troubles[0]
         if "secret" in first.why.lower():
             names = (
                 spec.archive.ca_secret,
@@ -84,23 +84,23 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
             name = named[0] if named else spec.archive.secret or spec.access.password_secret
             first = replace(first, do=f"create the Secret {name}, with its keys")
         return Archiving(is_known=True, trouble=first)
-    said = list(BEHIND.finditer(log))
-    if not said or UP_TO_DATE in log[said[-1].end() :]:
+    failures = list(BEHIND.finditer(log))
+    if not failures or UP_TO_DATE in log[failures[-1].end() :]:
         return Archiving(is_known=bool(log))
     logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
     do = f"correct archive.store, or the Secret that archive.secret names; {logs}"
-    trouble = Trouble("archive", said[-1]["what"], said[-1]["why"], do)
+    trouble = Trouble("archive", failures[-1]["what"], failures[-1]["why"], do)
     return Archiving(is_known=True, trouble=trouble)
 
 
 def wait_for_image(cluster: Cluster, spec: Spec) -> None:
-    """Return once the archiver has its image, or if that is still unknown after `SECONDS`.
+    """Wait until the archiver's image is pulled. Give up silently after `SECONDS`.
 
     Raises:
         ClusterError: `cluster.not_serving`: the image cannot be pulled.
     """
-    end, pause = time.monotonic() + SECONDS, threading.Event()
-    while time.monotonic() < end:
+    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    while time.monotonic() < deadline:
         try:
             pod = archiver_pod(cluster, spec) or {}
         except ClusterError as error:
@@ -124,24 +124,25 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
 
 
 def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
-    """Return a problem of the archiver that persists for `SECONDS`; None: there is none.
+    """Return a problem of the archiver that persists for `SECONDS`; None if there is none.
 
     Raises:
         ClusterError: The API server does not answer.
     """
-    end, pause = time.monotonic() + SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + SECONDS, threading.Event()
     while True:
-        found = look(cluster, spec)
-        is_healthy = found.is_known and found.trouble is None
-        if is_healthy or time.monotonic() > end:
-            return found.trouble
+        state = look(cluster, spec)
+        is_healthy = state.is_known and state.trouble is None
+        if is_healthy or time.monotonic() > deadline:
+            return state.trouble
         pause.wait(LOOK_SECONDS)
 
 
 def start_first_proof(cluster: Cluster, spec: Spec) -> str:
-    """Start the CronJob's proof if it has never run; return a note on that, or else nothing.
+    """Run the test restore's CronJob now if it has never run. Return a note, or an empty string.
 
-    The archiver's image has no server to prove with, and wrong rights should show before the night.
+    The archiver's image has no server to test with, and missing permissions should show now rather
+    than at the first nightly run.
     """
     try:
         cron_job = cluster.get(Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace))

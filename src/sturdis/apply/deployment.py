@@ -63,7 +63,10 @@ for name in dir databases {" ".join(OURS)}; do
   echo "{SETTING}$name:$(redis-cli CONFIG GET $name 2>/dev/null | sed -n 2p)"
 done
 """
-"""The password is already in the container's environment, where common charts put it."""
+"""A script that prints a server's persistence state and file settings.
+
+It takes the password from the container's environment, where common Helm charts put it.
+"""
 
 ENDED = ("Succeeded", "Failed")
 
@@ -71,7 +74,7 @@ ENDED = ("Succeeded", "Failed")
 def ask_persistence(
     cluster: Cluster, spec: Spec, pod: Manifest | None, live: Mapping[Ref, Manifest | None]
 ) -> Persistence | Unseen | None:
-    """Ask a server that others started about its append-only file; None: there is none to ask.
+    """Read the AOF state of a server that Sturdis did not deploy; None if there is no such one.
 
     Raises:
         ClusterError: The cluster does not answer.
@@ -81,25 +84,25 @@ def ask_persistence(
         return None
     ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
     try:
-        ran = streams.run_program(cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS)
+        result = streams.run_program(cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS)
     except ClusterError as error:
         return errors.because(error)
-    return takeover.parse((ran.out or ran.err).decode(errors="replace"))
+    return takeover.parse((result.out or result.err).decode(errors="replace"))
 
 
 def pods_of_services(
     cluster: Cluster, spec: Spec, live: Mapping[Ref, Manifest | None]
 ) -> dict[Ref, tuple[str, ...] | Unseen]:
-    """Return the pods that Services of others select, beside the deployment's own.
+    """For each Service that Sturdis did not create, return the other pods that it selects.
 
     Raises:
         ClusterError: The cluster does not answer.
     """
     return {
-        ref: _selected(cluster, spec, one["spec"]["selector"])
-        for ref, one in live.items()
-        if one and ref.kind == SERVICE and one["spec"].get("selector")
-        if not owners.is_ours(one)
+        ref: _selected(cluster, spec, service["spec"]["selector"])
+        for ref, service in live.items()
+        if service and ref.kind == SERVICE and service["spec"].get("selector")
+        if not owners.is_ours(service)
     }
 
 
@@ -121,13 +124,13 @@ GONE_SECONDS = 60.0
 """Longest wait for a deleted object to disappear: the garbage collector orphans its pod first."""
 
 SLICE_SECONDS = 1.0
-"""Longest time for which a deletion can go unnoticed."""
+"""The polling interval while waiting for a workload or a deletion."""
 
 VERSION = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --version")
-"""Valkey comes first: its images have a `redis-server` too."""
+"""The command that prints the version. Valkey is tried first: it also ships `redis-server`."""
 
 VERSION_SECONDS = 10.0
-"""Longest wait for that answer."""
+"""Timeout of the version command."""
 
 AVAILABLE_SECONDS = 180.0
 """Longest wait for the first pod of a Deployment, whose image may have to be pulled."""
@@ -144,12 +147,12 @@ class Deployment:
         self.spec = spec
         self._secret = secret
         self._group = Group(cluster, spec)
-        made = [secret.manifest(spec)] if secret else []
-        found = list(objects.deployment(spec).values())
-        housing = [item for item in found if item["kind"] == NAMESPACE.kind]
-        rest = [item for item in found if item["kind"] != NAMESPACE.kind]
-        self.objects = (*housing, *made, *rest)
-        """In the order in which they are applied."""
+        secrets = [secret.manifest(spec)] if secret else []
+        rendered = list(objects.deployment(spec).values())
+        namespaces = [item for item in rendered if item["kind"] == NAMESPACE.kind]
+        rest = [item for item in rendered if item["kind"] != NAMESPACE.kind]
+        self.objects = (*namespaces, *secrets, *rest)
+        """The manifests, in the order in which they are applied."""
 
     def version(self) -> tuple[int, int]:
         """Return the release of the API server.
@@ -174,7 +177,7 @@ class Deployment:
         claim = cluster.get(Ref(CLAIM, metadata.claim_name(spec), spec.namespace))
         return Facts(
             commands=cluster.commands,
-            namespace=self._allowed(Ref(NAMESPACE, spec.namespace)),
+            namespace=self._get_if_allowed(Ref(NAMESPACE, spec.namespace)),
             live=live,
             unserved=unserved,
             pod=pod,
@@ -195,7 +198,7 @@ class Deployment:
         )
 
     def with_topology(self, found: Facts) -> Facts:
-        """Return the facts with those that a change of topology is decided from.
+        """Add the facts that a change of topology needs: sentinels, claims and leftover objects.
 
         Raises:
             ClusterError: The cluster does not answer.
@@ -220,7 +223,9 @@ class Deployment:
         archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
         return replace(
             found,
-            earlier_claims=tuple(self._existing(Ref(CLAIM, one, spec.namespace) for one in names)),
+            earlier_claims=tuple(
+                self._existing(Ref(CLAIM, name, spec.namespace) for name in names)
+            ),
             has_archiver=bool(self._existing([archiver])),
         )
 
@@ -236,13 +241,20 @@ class Deployment:
 
     def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
         """Return those of the objects that exist and may be read."""
-        return {ref: found for ref in refs if isinstance(found := self._allowed(ref), dict)}
+        return {
+            ref: manifest for ref in refs if isinstance(manifest := self._get_if_allowed(ref), dict)
+        }
 
     def _pod(self) -> Manifest | None:
-        """Return the pod; of several the first that is not ready, as only that is in the way."""
-        found = map(self.cluster.get, self._pods())
-        there = [pod for pod in found if pod is not None]
-        return next((pod for pod in there if not is_ready(pod)), there[0] if there else None)
+        """Return the server's pod.
+
+        Among several, prefer one that is not ready: it blocks rollouts.
+        """
+        pods = map(self.cluster.get, self._pods())
+        existing = [pod for pod in pods if pod is not None]
+        return next(
+            (pod for pod in existing if not is_ready(pod)), existing[0] if existing else None
+        )
 
     def _pods(self) -> Iterator[Ref]:
         for number in metadata.pod_numbers(self.spec):
@@ -252,28 +264,31 @@ class Deployment:
         name = specs.storage_class(self.spec) or class_of(claim)
         if not name:
             return Unseen("the cluster chooses the class of a new claim")
-        return self._allowed(Ref(STORAGE_CLASS, name))
+        return self._get_if_allowed(Ref(STORAGE_CLASS, name))
 
     def _unknown_logins(self, pod: Manifest | None) -> Sequence[Login]:
-        """Return the passwords that a server or a sentinel does not know.
+        """Return the Secret's passwords that a running server or sentinel does not accept yet.
 
-        Of several pods one that is restarted has to be let in by the others.
+        With replicas this matters even while a pod is down: its peers must accept it when it
+        restarts.
         """
         is_up = pod is not None and (is_ready(pod) or metadata.is_replicated(self.spec))
         if self._secret is not None or not is_up:
             return ()
-        return tuple(dict.fromkeys(login for _door, new in self._doors() for login in new))
+        return tuple(
+            dict.fromkeys(login for _endpoint, new in self._missing_logins() for login in new)
+        )
 
-    def _doors(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
-        """Yield the pod, container and port of each server and sentinel that lacks passwords."""
+    def _missing_logins(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
+        """Yield the pod, container, port and missing passwords of each server and sentinel."""
         containers = {objects.CONTAINER: REDIS_PORT}
         if metadata.is_replicated(self.spec):
             containers[workload.SENTINEL] = SENTINEL_PORT
         for pod in self._pods():
             for container, port in containers.items():
-                found = logins.unknown(self.cluster, self.spec, pod, container, port)
-                if not isinstance(found, Unseen):
-                    yield (pod, container, port), found
+                missing = logins.unknown(self.cluster, self.spec, pod, container, port)
+                if not isinstance(missing, Unseen):
+                    yield (pod, container, port), missing
 
     def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
         """Return the template that a pod was created from, which its StatefulSet's revision keeps.
@@ -282,10 +297,10 @@ class Deployment:
             ClusterError: The cluster does not answer.
         """
         name = (pod["metadata"].get("labels") or {}).get(REVISION_LABEL)
-        found = self._allowed(Ref(REVISION, name, self.spec.namespace)) if name else None
-        if not isinstance(found, dict):
-            return found
-        template: Manifest | None = ((found.get("data") or {}).get("spec") or {}).get("template")
+        revision = self._get_if_allowed(Ref(REVISION, name, self.spec.namespace)) if name else None
+        if not isinstance(revision, dict):
+            return revision
+        template: Manifest | None = ((revision.get("data") or {}).get("spec") or {}).get("template")
         return template
 
     def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
@@ -297,7 +312,7 @@ class Deployment:
         return self.cluster.missing(rights)
 
     def tried(self, step: Step, *, has_namespace: bool) -> Manifest:
-        """Return what a step would make of its object, by a dry run.
+        """Dry-run a step, and return the object as the API server would store it.
 
         Args:
             step: Of the actions `CREATE`, `CHANGE` or `RECREATE`.
@@ -314,7 +329,7 @@ class Deployment:
         return self.cluster.apply(manifest, dry_run=True, force=step.force)
 
     def warnings(self) -> tuple[str, ...]:
-        """Return what admission has warned of since this was last asked."""
+        """Return the API server's admission warnings since the last call."""
         return self.cluster.take_warnings()
 
     def apply(self, manifest: Manifest, *, force: bool) -> None:
@@ -326,18 +341,18 @@ class Deployment:
         self.cluster.apply(manifest, force=force)
 
     def admit(self, new: Sequence[Login]) -> None:
-        """Let users in by further passwords; those that they have stay valid.
+        """Add passwords to the running servers' ACL users. Their old passwords stay valid.
 
         Raises:
             ClusterError: The server does not take them.
         """
-        for (pod, container, port), unknown in self._doors():
-            if some := [login for login in unknown if login in new]:
-                logins.learn(self.cluster, pod, container, some, port)
-        own = next((login for login in new if login.user == STURDIS.name), None)
-        if own is not None and metadata.is_replicated(self.spec):
+        for (pod, container, port), unknown in self._missing_logins():
+            if to_add := [login for login in unknown if login in new]:
+                logins.learn(self.cluster, pod, container, to_add, port)
+        sturdis_login = next((login for login in new if login.user == STURDIS.name), None)
+        if sturdis_login is not None and metadata.is_replicated(self.spec):
             for pod in self._pods():
-                logins.renew(self.cluster, pod, workload.SENTINEL, own)
+                logins.renew(self.cluster, pod, workload.SENTINEL, sturdis_login)
 
     def hand_over(self) -> None:
         """Make the first of several servers master, and suspend failover.
@@ -358,8 +373,8 @@ class Deployment:
     def wait_available(self, ref: Ref, *, on_every_node: bool = True) -> None:
         """Wait until a workload has the pods that the next step needs.
 
-        That is one ready pod of a Deployment, one `on_every_node` of a DaemonSet, and of a
-        StatefulSet all pods, with a new one among them. The archiver only needs its image.
+        A Deployment needs one ready pod, and a DaemonSet one per node if `on_every_node` is set. A
+        StatefulSet needs all pods, at least one of them updated. The archiver only needs its image.
 
         Raises:
             ClusterError: `cluster.not_serving`: it does not have them in time.
@@ -371,9 +386,9 @@ class Deployment:
         if ref.kind == STATEFUL_SET:
             seconds += liveness.start_budget(specs.maxmemory(self.spec))
         # Polled, since roles written for earlier releases may not watch Deployments.
-        end, pause = time.monotonic() + seconds, threading.Event()
+        deadline, pause = time.monotonic() + seconds, threading.Event()
         while lacking := _lacking(self.cluster.get(ref), on_every_node=on_every_node):
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise ClusterError(
                     "cluster.not_serving",
                     f"{ref} {lacking} after {seconds:.0f} s",
@@ -411,7 +426,7 @@ class Deployment:
             _wait_until_gone(self.cluster, ref, uid)
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield the deployment's state whenever it changes, and each second, for so long.
+        """Yield the deployment's state at every change, and each second, for `seconds`.
 
         Raises:
             ClusterError: It may not be watched, or the connection broke.
@@ -422,7 +437,7 @@ class Deployment:
         live = self.cluster.get(ref)
         return live is not None and live["metadata"]["uid"] == uid
 
-    def _allowed(self, ref: Ref) -> Manifest | Unseen | None:
+    def _get_if_allowed(self, ref: Ref) -> Manifest | Unseen | None:
         try:
             return self.cluster.get(ref)
         except ClusterError as error:
@@ -438,36 +453,36 @@ class Deployment:
             return None
         ref = Ref(POD, metadata.pod_name(self.spec), self.spec.namespace)
         try:
-            ran = streams.run_program(
+            result = streams.run_program(
                 self.cluster, ref, container["name"], VERSION, seconds=VERSION_SECONDS
             )
         except ClusterError:  # the tag of its image will do
             return None
-        return servers.parse_version_line(ran.out.decode(errors="replace"), str(image))
+        return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
 
     def _keys_of(self, name: str | None) -> frozenset[str] | Unseen | None:
-        """Return the keys of a Secret that have a value; None: it is not there, or not named."""
+        """Return the non-empty keys of a Secret; None if it is missing or `name` is None."""
         if name is None:
             return None
-        found = self._allowed(Ref(SECRET, name, self.spec.namespace))
-        if not isinstance(found, dict):
-            return found
-        return frozenset(key for key, value in (found.get("data") or {}).items() if value)
+        secret = self._get_if_allowed(Ref(SECRET, name, self.spec.namespace))
+        if not isinstance(secret, dict):
+            return secret
+        return frozenset(key for key, value in (secret.get("data") or {}).items() if value)
 
     def _applications(self) -> frozenset[str]:
         try:
             if not self.cluster.serves(facts.APPLICATION):
                 return frozenset()
-            found = self.cluster.list(facts.APPLICATION)
+            applications = self.cluster.list(facts.APPLICATION)
         except ClusterError as error:
             if error.code != "cluster.forbidden":
                 raise
             return frozenset()
-        return frozenset(item["metadata"]["name"] for item in found)
+        return frozenset(item["metadata"]["name"] for item in applications)
 
 
 def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
-    """Return which pods a workload still lacks, to follow its name; empty: none."""
+    """Return why a workload is not available, as text to follow its name; empty if it is."""
     if workload is None or not is_observed(workload):
         return "has no pod"
     if workload["kind"] == STATEFUL_SET.kind:
@@ -486,14 +501,14 @@ def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
     Raises:
         ClusterError: `cluster.lost`: it still exists after a minute.
     """
-    end = time.monotonic() + GONE_SECONDS
-    while time.monotonic() < end:
+    deadline = time.monotonic() + GONE_SECONDS
+    while time.monotonic() < deadline:
         live = cluster.get(ref)
         if live is None or live["metadata"]["uid"] != uid:
             return
-        # In slices: a watch does not report an object that was gone before it began.
-        seen = cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=SLICE_SECONDS)
-        if any(item["metadata"]["uid"] != uid or is_gone(item) for item in seen):
+        # Watch only briefly, then check again: a watch misses a deletion that preceded it.
+        changes = cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=SLICE_SECONDS)
+        if any(item["metadata"]["uid"] != uid or is_gone(item) for item in changes):
             return
     raise ClusterError(
         "cluster.lost",

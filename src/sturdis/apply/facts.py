@@ -13,12 +13,12 @@ from sturdis.servers import DATABASES, Server
 from sturdis.spec import Spec
 
 APPLICATION = Kind("argoproj.io", "v1alpha1", "Application", "applications")
-"""What Argo CD deploys."""
+"""The kind of Argo CD's Application."""
 
 POD_LOG = Kind("", "v1", "Pod", "pods/log")
 
 Observed = Manifest | Unseen | None
-"""An object; None: there is none. Unseen: the user may not read it."""
+"""A live object; None if it does not exist, and `Unseen` if the user may not read it."""
 
 
 @dataclass(frozen=True)
@@ -29,35 +29,38 @@ class Facts:
     """Commands for the deployment."""
     namespace: Observed
     live: Mapping[Ref, Manifest | None]
-    """Each object of the deployment in its namespace, without those of unserved kinds."""
+    """Each of the deployment's objects, or None if it is missing.
+
+    Kinds in `unserved` are omitted.
+    """
     unserved: frozenset[Kind]
     """Kinds of the deployment that the API server does not know."""
     pod: Manifest | None
     claim: Manifest | None
     storage_class: Observed
     secret_keys: frozenset[str] | Unseen | None
-    """Keys of the Secret `access.passwordSecret` that have a value; None: it is not there."""
+    """The non-empty keys of the Secret `access.passwordSecret`; None if it does not exist."""
     page_secret_keys: frozenset[str] | Unseen | None = None
-    """The same of the Secret `monitoring.board.passwordSecret`."""
+    """Like `secret_keys`, for the Secret `monitoring.board.passwordSecret`."""
     applications: frozenset[str] = frozenset()
     """Names of the Applications of Argo CD that can be seen."""
     server: Server | None = None
     """The version that the server in the pod reports; None: it was not asked, or did not answer."""
 
     persistence: "Persistence | Unseen | None" = None
-    """The append-only file of a server that others started; None: there is no such server."""
+    """The AOF state of a server that Sturdis did not deploy; None if there is no such server."""
     logins: Sequence[Login] = ()
     """Passwords in the Secret that the running server does not know."""
     service_pods: Mapping[Ref, Sequence[str] | Unseen] = field(default_factory=dict)
-    """Each Service that others made, to the pods it selects beside the deployment's."""
+    """For each Service that Sturdis did not create, the other pods that it selects."""
     members: Sequence[Member] = ()
     """What each pod reports, if the StatefulSet has sentinels."""
     leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
     """Objects of the sentinels, of `watch` or of the full profile that the spec no longer has."""
     earlier_claims: Sequence[Ref] = ()
-    """The claims of other pods than the first, if the topology changes."""
+    """The existing PVCs of all pods but the first. Read only when the topology changes."""
     has_archiver: bool = False
-    """Whether an archiver is deployed, if the topology changes."""
+    """Whether an archiver is deployed. Read only when the topology changes."""
     nodes: Mapping[str, str] = field(default_factory=dict)
     """The node of each server's pod that has one, if the StatefulSet has sentinels."""
     watch_secret_keys: frozenset[str] | Unseen | None = None
@@ -69,7 +72,7 @@ class Facts:
         return self.commands.sturdis("apply", "--adopt")
 
     def find(self, ref: Ref) -> Manifest | None:
-        """Return the object as it is; None: there is none, or it may not be read."""
+        """Return a live object; None if it does not exist or may not be read."""
         if ref.kind == manifests.NAMESPACE:
             return self.namespace if isinstance(self.namespace, dict) else None
         return self.live.get(ref)
@@ -82,13 +85,13 @@ def required_rights(spec: Spec, facts: Facts) -> list[Right]:
         spec: The deployment.
         facts: Its state in the cluster.
     """
-    here = spec.namespace
-    missing = {ref.kind for ref, one in facts.live.items() if one is None}
+    namespace = spec.namespace
+    missing = {ref.kind for ref, live in facts.live.items() if live is None}
     rights = [Right("create", manifests.NAMESPACE, "")] if facts.namespace is None else []
     for kind in dict.fromkeys(ref.kind for ref in facts.live):
-        rights.append(Right("patch", kind, here))
-        rights += [Right("create", kind, here)] if kind in missing else []
-    rights += [Right("watch", kind, here) for kind in (manifests.STATEFUL_SET, manifests.POD)]
+        rights.append(Right("patch", kind, namespace))
+        rights += [Right("create", kind, namespace)] if kind in missing else []
+    rights += [Right("watch", kind, namespace) for kind in (manifests.STATEFUL_SET, manifests.POD)]
     return rights
 
 
@@ -115,8 +118,8 @@ class Persistence:
     has_failed: bool
     """Whether its last rewrite failed."""
     version: str
-    """Of Redis, or the one that a Valkey is compatible with; empty: not reported."""
+    """INFO's `redis_version`, which on Valkey is the compatible one; empty if not reported."""
     settings: Mapping[str, str]
-    """`dir` and the names of `OURS`, as far as they are reported."""
+    """The values of `dir`, `appendfilename` and `appenddirname`, as far as they are reported."""
     databases: int = DATABASES
-    """How many it has, with the empty ones."""
+    """The `databases` setting."""

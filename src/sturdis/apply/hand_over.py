@@ -1,6 +1,6 @@
-"""Makes the first of several servers master for good, and takes that back.
+"""Makes the first pod master and suspends failover before scaling in, and can undo that.
 
-Servers and sentinels are asked from inside their pods, which have the password:
+Commands to servers and sentinels run inside their pods, which have the password:
 docs/move-or-scale.md#how-it-works.
 """
 
@@ -23,10 +23,10 @@ from sturdis.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.spec import Spec
 
 SCRIPT_SECONDS = 40.0
-"""Longest run of a script in a pod."""
+"""Timeout of each script that runs in a pod."""
 
 HAND_OVER_SECONDS = 120.0
-"""Longest hand-over: it takes about 15 s, most of it until sentinels see a new priority."""
+"""Time limit of a hand-over. It takes about 15 s, mostly until sentinels see a new priority."""
 
 POLL_SECONDS = 0.5
 
@@ -49,7 +49,7 @@ echo '{SECTION}replicas'; sentinel replicas "$master_name"
 """
 
 SWITCH = f"successors=$first\n{step_down_script()}"
-"""Runs in the master's pod, as one script, so that Ctrl-C cannot split it."""
+"""The switchover. It runs as one script in the master's pod, so that Ctrl-C cannot split it."""
 
 SCRIPTS = {
     Verb.PREFER: f"must server config set replica-priority {PREFERRED}",
@@ -58,7 +58,8 @@ SCRIPTS = {
     Verb.SUSPEND: (
         f'must sentinel set "$master_name" down-after-milliseconds {SUSPENDED_DOWN_AFTER}'
     ),
-    # Nobody can be promoted any more, and the replicas stop before the first pod does.
+    # With failover suspended, writing without replicas is safe. It is also needed, since the
+    # replicas stop before the first pod does.
     Verb.MARK: (
         "server config set min-replicas-to-write 0 > /dev/null\n"
         f"touch {MARKER} && sync {metadata.DATA_FOLDER}"
@@ -76,7 +77,7 @@ must sentinel set "$master_name" down-after-milliseconds {DOWN_AFTER}
 
 
 class Group:
-    """The pods that a deployment has with sentinels, whichever topology its spec has now."""
+    """The three pods of a Sentinel deployment, even if the spec now says `topology: single`."""
 
     def __init__(self, cluster: Cluster, spec: Spec) -> None:
         self._cluster = cluster
@@ -90,7 +91,8 @@ class Group:
         """
         names = (metadata.pod_name(self._spec, number) for number in range(metadata.SERVERS))
         first, *others = map(self._member, names)
-        if first.is_alone:  # it does not know the address by which the others reach it
+        # a single server has no replica-announce-ip, so use its Service's address
+        if first.is_alone:
             service = self._cluster.get(Ref(SERVICE, first.name, self._spec.namespace))
             first = replace(first, address=service["spec"]["clusterIP"] if service else "")
         return (first, *others)
@@ -101,19 +103,19 @@ class Group:
         Raises:
             ClusterError: `cluster.not_serving`: that did not succeed in time.
         """
-        end, pause, failure = time.monotonic() + HAND_OVER_SECONDS, threading.Event(), ""
-        while (move := members.next_move(found := self.look())).verb is not Verb.DONE:
-            if time.monotonic() > end:
+        deadline, pause, failure = time.monotonic() + HAND_OVER_SECONDS, threading.Event(), ""
+        while (move := members.next_move(current := self.look())).verb is not Verb.DONE:
+            if time.monotonic() > deadline:
                 raise self._not_handed_over(move.why or failure)
             try:
                 for pod in move.pods:
-                    self._run(pod, SCRIPTS[move.verb], found[0].address)
-            except ClusterError as error:  # the next look shows what came of it
+                    self._run(pod, SCRIPTS[move.verb], current[0].address)
+            except ClusterError as error:  # the next poll shows whether it took effect
                 failure = error.why
             pause.wait(POLL_SECONDS)
 
     def resume_failover(self) -> None:
-        """Take a hand-over back on each pod that has a trace of one.
+        """Undo a hand-over on each pod whose sentinel is suspended or whose volume is marked.
 
         Raises:
             ClusterError: A pod refuses, or cannot be reached any more.
@@ -132,17 +134,17 @@ class Group:
     def _run(self, name: str, script: str, first: str = "") -> str:
         pod = Ref(POD, name, self._spec.namespace)
         command = ("sh", "-c", PRELUDE + script, "sh", metadata.master_name(self._spec), first)
-        ran = streams.run_program(
+        result = streams.run_program(
             self._cluster, pod, objects.CONTAINER, command, seconds=SCRIPT_SECONDS
         )
-        if ran.status:
+        if result.status:
             raise ClusterError(
                 "cluster.refused",
                 f"the server or the sentinel of {pod} refused a command",
-                why=ran.err.decode(errors="replace").strip() or f"status {ran.status}",
+                why=result.err.decode(errors="replace").strip() or f"status {result.status}",
                 do=self._cluster.commands.kubectl("logs", name, "--all-containers", "--tail=20"),
             )
-        return ran.out.decode(errors="replace")
+        return result.out.decode(errors="replace")
 
     def _not_handed_over(self, why: str) -> ClusterError:
         commands = self._cluster.commands

@@ -11,7 +11,7 @@ from sturdis.render.hand_over import PREFERRED, SUSPENDED_DOWN_AFTER
 from sturdis.render.sentinel_conf import QUORUM
 
 SECTION = "--- "
-"""Begins the line that names a part of a pod's report."""
+"""The prefix of a section heading in the output of `hand_over.REPORT`."""
 
 
 @dataclass(frozen=True)
@@ -34,16 +34,16 @@ class Member:
     role: str = ""
     """`master` or `slave`; empty: the server does not answer."""
     address: str = ""
-    """Of the pod's Service; empty: not known."""
+    """The IP address of the pod's Service; empty if unknown."""
     is_alone: bool = False
-    """Whether the pod still is that of a single server."""
+    """Whether the pod still runs as a single server, without a sentinel."""
     follows: str = ""
-    """The address of the master to which it has a working link; empty: none."""
+    """The address of its master if the replication link is up; otherwise empty."""
     is_preferred: bool = False
     is_marked: bool = False
     """Whether its volume has the marker of a hand-over."""
     sentinel: SentinelState | None = None
-    """None: it does not answer."""
+    """The state of the pod's sentinel; None if it does not answer."""
     trouble: str = ""
     """Why the pod could not be asked."""
 
@@ -101,7 +101,7 @@ class Verb(Enum):
     """What a hand-over does next."""
 
     BLOCKED = "blocked"
-    """Nothing, and it may not change by itself."""
+    """No step is possible, and waiting may not help."""
     WAIT = "wait"
     PREFER = "prefer"
     SWITCH = "switch"
@@ -117,24 +117,26 @@ class Move:
 
     verb: Verb
     pods: tuple[str, ...] = ()
-    """Where it is made."""
+    """The names of the pods to run it on."""
     why: str = ""
-    """What it waits for."""
+    """Why the hand-over is waiting or blocked."""
 
 
 def next_move(members: Sequence[Member]) -> Move:
-    """Return the next move towards the first member being master, with no failover to follow."""
+    """Return the next step towards making the first pod master and suspending failover."""
     first = members[0]
     if why := _obstacle(members):
         return Move(Verb.BLOCKED, why=why)
-    if any(one.sentinel and one.sentinel.is_failing_over for one in members):
+    if any(member.sentinel and member.sentinel.is_failing_over for member in members):
         return Move(Verb.WAIT, why="a failover is in progress")
-    masters = [one for one in members if one.role == "master"]
+    masters = [member for member in members if member.role == "master"]
     if len(masters) != 1:
         return Move(Verb.BLOCKED, why=f"{len(masters)} servers say that they are master")
     if masters[0] is not first:
         return _towards_switch(first, masters[0], members)
-    dissenting = [one for one in members if one.sentinel and one.sentinel.master != first.address]
+    dissenting = [
+        member for member in members if member.sentinel and member.sentinel.master != first.address
+    ]
     if dissenting:
         return _towards_agreement(first, dissenting, members)
     return _towards_end(members)
@@ -142,9 +144,13 @@ def next_move(members: Sequence[Member]) -> Move:
 
 def _towards_end(members: Sequence[Member]) -> Move:
     """Return the move while the first member is master, and all sentinels name it."""
-    if active := tuple(one.name for one in members if one.sentinel and not one.is_suspended):
+    if active := tuple(
+        member.name for member in members if member.sentinel and not member.is_suspended
+    ):
         return Move(Verb.SUSPEND, active)
-    if unmarked := tuple(one.name for one in members if one.sentinel and not one.is_marked):
+    if unmarked := tuple(
+        member.name for member in members if member.sentinel and not member.is_marked
+    ):
         return Move(Verb.MARK, unmarked)
     return Move(Verb.DONE)
 
@@ -157,7 +163,7 @@ def _obstacle(members: Sequence[Member]) -> str:
         return "" if first.role == "master" else f"{first.name} is about to be replaced"
     if first.sentinel is None:
         return f"the sentinel of {first.name} does not answer"
-    if sum(one.sentinel is not None for one in members) < QUORUM:
+    if sum(member.sentinel is not None for member in members) < QUORUM:
         return f"no sentinel answers but that of {first.name}: another server may be master"
     return ""
 
@@ -165,7 +171,7 @@ def _obstacle(members: Sequence[Member]) -> str:
 def _towards_switch(first: Member, master: Member, members: Sequence[Member]) -> Move:
     if not first.follows or first.follows != master.address:
         return Move(Verb.BLOCKED, why=f"{first.name} has no complete copy of {master.name}")
-    named = {one.sentinel.master for one in members if one.sentinel}
+    named = {member.sentinel.master for member in members if member.sentinel}
     if master.sentinel is None or named != {master.address}:
         return Move(Verb.WAIT, why=f"not all sentinels name {master.name} as master")
     if not first.is_preferred:
@@ -179,11 +185,12 @@ def _towards_agreement(
     first: Member, dissenting: Sequence[Member], members: Sequence[Member]
 ) -> Move:
     """Return the move while the first member is master, and some sentinels name another."""
-    if len(dissenting) == sum(one.sentinel is not None for one in members):
-        for one in dissenting:
-            # Only a master that has stepped down for the first member is known to have no more.
-            stepped_down = one.sentinel and one.sentinel.master == one.address
-            is_ready = one.sentinel and first.address in one.sentinel.preferred
-            if stepped_down and is_ready and one.follows == first.address:
-                return Move(Verb.ANNOUNCE, (one.name,))
+    if len(dissenting) == sum(member.sentinel is not None for member in members):
+        for member in dissenting:
+            # Only a former master that now replicates from the first pod is known to have no newer
+            # writes.
+            stepped_down = member.sentinel and member.sentinel.master == member.address
+            is_ready = member.sentinel and first.address in member.sentinel.preferred
+            if stepped_down and is_ready and member.follows == first.address:
+                return Move(Verb.ANNOUNCE, (member.name,))
     return Move(Verb.WAIT, why=f"not all sentinels name {first.name} as master")

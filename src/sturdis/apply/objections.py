@@ -17,7 +17,7 @@ from sturdis.spec import Spec
 
 
 def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield the error that another controller owns the pod: no label makes it ours."""
+    """Yield an error if another controller owns the pod, which then cannot be adopted."""
     pod = _pod_without_set(spec, facts)
     if pod is not None and (owner := owners.controller(pod)):
         yield ClusterError(
@@ -29,11 +29,11 @@ def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def _pod_without_set(spec: Spec, facts: Facts) -> Manifest | None:
-    """Return the pod where the deployment's StatefulSet is gone; None: no such pod."""
+    """Return the server's pod if it exists without its StatefulSet; otherwise None."""
     return None if facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) else facts.pod
 
 
-def _leaving_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if facts.claim is None or not facts.claim["metadata"].get("deletionTimestamp"):
         return
     read = ("tar", "-C", "/data", "-cf", "-", ".")
@@ -47,7 +47,7 @@ def _leaving_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield the error that a server without data would no longer get back what an archive has."""
+    """Yield an error if the spec drops the archive that an empty pod is waiting to restore."""
     live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     if live is None or facts.pod is None or not is_restoring(facts.pod):
         return
@@ -74,24 +74,26 @@ def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
         ClusterError: The first reason not to.
         DataError: `data.newer_server`: the server could not read the data.
     """
-    found = next(_objections(spec, facts, adopt=adopt), None)
-    if found is not None:
-        raise found
+    objection = next(_objections(spec, facts, adopt=adopt), None)
+    if objection is not None:
+        raise objection
 
 
 def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisError]:
-    there = {ref: one for ref, one in facts.live.items() if one and ref.kind != NAMESPACE}
+    existing = {
+        ref: manifest for ref, manifest in facts.live.items() if manifest and ref.kind != NAMESPACE
+    }
     yield from _terminating_namespace(spec, facts)
-    yield from _managed_in_git(spec, there, facts)
-    yield from _managed_by_controller(there, facts)
+    yield from _managed_in_git(spec, existing, facts)
+    yield from _managed_by_controller(existing, facts)
     yield from _owned_pod(spec, facts)
-    yield from _leaving_claim(spec, facts)
+    yield from _terminating_claim(spec, facts)
     yield from _awaited_archive(spec, facts)
     yield from takeover.bare_pod(spec, facts)
     yield from topology.foreign_objections(spec, facts)
     yield from topology.objections(spec, facts)
     if not adopt:
-        yield from _foreign(there, facts)
+        yield from _foreign(existing, facts)
         yield from foreign_pod(spec, facts)
     yield from takeover.foreign_services(spec, facts)
     yield from takeover.takeover_objections(spec, facts)
@@ -114,12 +116,14 @@ def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _managed_in_git(spec: Spec, there: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+def _managed_in_git(
+    spec: Spec, existing: dict[Ref, Manifest], facts: Facts
+) -> Iterator[ClusterError]:
     render = facts.commands.sturdis("render", "-o", "DIR")
     if topology.is_changed(spec, facts):
         render = f"{facts.commands.sturdis('apply', '--prepare')}, then {render}"
-    for ref, one in there.items():
-        if keeper := owners.git_keeper(one, facts.applications):
+    for ref, manifest in existing.items():
+        if keeper := owners.git_keeper(manifest, facts.applications):
             yield ClusterError(
                 "cluster.gitops",
                 f"{ref} is managed in Git",
@@ -128,9 +132,9 @@ def _managed_in_git(spec: Spec, there: dict[Ref, Manifest], facts: Facts) -> Ite
             )
 
 
-def _managed_by_controller(there: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
-    for ref, one in there.items():
-        if owner := owners.controller(one):
+def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+    for ref, manifest in existing.items():
+        if owner := owners.controller(manifest):
             release = facts.commands.kubectl("delete", owner.lower(), "--cascade=orphan")
             yield ClusterError(
                 "cluster.foreign",
@@ -140,22 +144,24 @@ def _managed_by_controller(there: dict[Ref, Manifest], facts: Facts) -> Iterator
             )
 
 
-def _foreign(there: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
-    found = [(ref, one) for ref, one in there.items() if not owners.is_ours(one)]
-    found.sort(
+def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+    foreign = [
+        (ref, manifest) for ref, manifest in existing.items() if not owners.is_ours(manifest)
+    ]
+    foreign.sort(
         key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE}
     )  # the most telling first
-    if found:
+    if foreign:
         yield applied_by_others(
-            found[0][0],
-            why=", ".join(f"{ref} (by {_makers(one)})" for ref, one in found),
+            foreign[0][0],
+            why=", ".join(f"{ref} (by {_makers(manifest)})" for ref, manifest in foreign),
             do=f"{facts.adopt_command}    shows what would change, and takes them over; "
             "or use another name or namespace in the spec",
         )
 
 
 def applied_by_others(ref: Ref, *, why: str, do: str) -> ClusterError:
-    """Return the error that an object is there, and is not ours to change."""
+    """Return the error that an object exists, but was not created by `sturdis apply`."""
     what = f"{ref} is there and was not applied by sturdis apply"
     return ClusterError("cluster.foreign", what, why=why, do=do)
 
@@ -201,22 +207,22 @@ def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             )
         return
     yield from wrong_storage_class(spec, claim)
-    has = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
-    if has > specs.storage_size(spec):
-        yield claim_too_large(spec, has)
-    elif has < specs.storage_size(spec):
-        yield _claim_too_small(spec, facts, has)
+    requested = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+    if requested > specs.storage_size(spec):
+        yield claim_too_large(spec, requested)
+    elif requested < specs.storage_size(spec):
+        yield _claim_too_small(spec, facts, requested)
 
 
 def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
     """Yield the error that a claim has another storage class than the spec."""
-    found, wanted = class_of(claim), specs.storage_class(spec)
-    if wanted and found != wanted:
+    actual, wanted = class_of(claim), specs.storage_class(spec)
+    if wanted and actual != wanted:
         yield ClusterError(
             "cluster.claim",
-            f"claim {metadata.claim_name(spec)} has the storage class {found or 'none'}",
+            f"claim {metadata.claim_name(spec)} has the storage class {actual or 'none'}",
             why=f"the spec has {wanted}, and a claim's class cannot change",
-            do=f"set storage.class: {found or '…'} in the spec, or move the data elsewhere",
+            do=f"set storage.class: {actual or '…'} in the spec, or move the data elsewhere",
         )
 
 
@@ -230,26 +236,26 @@ def claim_too_large(spec: Spec, has: int) -> ClusterError:
     )
 
 
-def _claim_too_small(spec: Spec, facts: Facts, has: int) -> ClusterError:
+def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
     live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     by_hand = live is not None and not owners.is_ours(live)
     grow = grow_claim_command(spec, facts) if by_hand else facts.commands.sturdis("grow")
     return ClusterError(
         "cluster.claim",
-        _sizes(spec, has),
+        _sizes(spec, requested),
         why="a StatefulSet does not resize an existing claim",
         do=f"{grow}, then apply again",
     )
 
 
-def _sizes(spec: Spec, has: int) -> str:
-    asked = units.canonical_bytes(specs.storage_size(spec))
+def _sizes(spec: Spec, requested: int) -> str:
+    wanted = units.canonical_bytes(specs.storage_size(spec))
     name = metadata.claim_name(spec)
-    return f"claim {name} requests {units.canonical_bytes(has)}, the spec {asked}"
+    return f"claim {name} requests {units.canonical_bytes(requested)}, the spec {wanted}"
 
 
 def grow_claim_command(spec: Spec, facts: Facts) -> str:
-    """Return the command that grows the claims of a StatefulSet that `grow` does not know."""
+    """Return the kubectl command that resizes the PVCs, for a StatefulSet that `grow` refuses."""
     asked = units.canonical_bytes(specs.storage_size(spec))
     patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{asked}"}}}}}}}}'
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
@@ -276,14 +282,14 @@ def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         return
     kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
     words = ("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
-    made = f"openssl rand -hex 24 | {kubectl(*words)}"
+    create = f"openssl rand -hex 24 | {kubectl(*words)}"
     if facts.namespace is None:
-        made = f"{kubectl('create', 'namespace', spec.namespace)} && {made}"
+        create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     yield ClusterError(
         "cluster.secret",
         f"Secret {secret} {'is not there' if keys is None else f'lacks {key}'}",
         why="the page of monitoring.board cannot start without its password",
-        do=made if keys is None else f"{kubectl('delete', 'secret', secret)} && {made}",
+        do=create if keys is None else f"{kubectl('delete', 'secret', secret)} && {create}",
     )
 
 
@@ -292,47 +298,49 @@ def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if secret is None or isinstance(keys, Unseen) or "STURDIS_NOTIFY" in (keys or ()):
         return
     kubectl = facts.commands.kubectl
-    made = kubectl("create", "secret", "generic", secret, "--from-env-file=watch.env")
+    create = kubectl("create", "secret", "generic", secret, "--from-env-file=watch.env")
     if facts.namespace is None:
-        made = f"{kubectl('create', 'namespace', spec.namespace)} && {made}"
+        create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     yield ClusterError(
         "cluster.secret",
         f"Secret {secret} {'is not there' if keys is None else 'lacks STURDIS_NOTIFY'}",
         why="monitoring.watch would have nowhere to send its messages",
-        do=f"write STURDIS_NOTIFY=URL into the file watch.env, then: {made}"
+        do=f"write STURDIS_NOTIFY=URL into the file watch.env, then: {create}"
         if keys is None
         else f"add that key: {kubectl('edit', 'secret', secret)}",
     )
 
 
 def _saved_secret_command(spec: Spec, facts: Facts) -> str:
-    """Return the command that takes a lost Secret from the server that runs; empty: none has it.
+    """Return the command that recreates a deleted Secret from the running pod's environment.
 
-    Its clients know these passwords.
+    That keeps the passwords that clients use. The result is empty if no ready pod has them.
     """
     name = spec.access.password_secret or ""
     if facts.pod is None or facts.secret_keys is not None or not is_ready(facts.pod):
         return ""
     containers = facts.pod["spec"]["containers"]
     if STURDIS.variable not in {
-        one["name"] for part in containers for one in part.get("env") or ()
+        manifest["name"] for part in containers for manifest in part.get("env") or ()
     }:
         return ""
     lines = "".join(f"{key}=%s\\n" for key in OWNERS)
     values = " ".join(f'"${user.variable}"' for user in OWNERS.values())
     kubectl, script = facts.commands.kubectl, f'printf "{lines}" {values}'
-    asked = (facts.pod["metadata"]["name"], "-c", objects.CONTAINER, "--", "sh", "-c", script)
-    made = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
-    return f"{kubectl('exec', *asked)} | {made}"
+    arguments = (facts.pod["metadata"]["name"], "-c", objects.CONTAINER, "--", "sh", "-c", script)
+    create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
+    return f"{kubectl('exec', *arguments)} | {create}"
 
 
 def _create_secret_command(spec: Spec, facts: Facts) -> str:
     """Return the commands that create the Secret with random passwords, without showing them."""
     kubectl, name = facts.commands.kubectl, spec.access.password_secret or ""
-    made = (
+    create = (
         f'for key in {" ".join(OWNERS)}; do echo "$key=$(openssl rand -hex 32)"; done | '
         + kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
     )
     if facts.namespace is None:
-        return f"{kubectl('create', 'namespace', spec.namespace)} && {made}"
-    return made if facts.secret_keys is None else f"{kubectl('delete', 'secret', name)} && {made}"
+        return f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
+    return (
+        create if facts.secret_keys is None else f"{kubectl('delete', 'secret', name)} && {create}"
+    )

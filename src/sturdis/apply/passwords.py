@@ -1,4 +1,4 @@
-"""The passwords of a deployment: made with a new one, and taken over by one that runs.
+"""Generates the passwords of a new deployment. An existing one keeps what it has.
 
 They are written into a Secret, and nowhere else. docs/decisions/clients.md#open-by-default.
 """
@@ -17,7 +17,7 @@ from sturdis.render.redis_conf import OWNERS
 from sturdis.spec import Spec
 
 BYTES = 24
-"""Of chance in a password: as many as no one guesses, in letters that any URL can hold."""
+"""Random bytes in a password. They are hex-encoded, so the password is safe in any URL."""
 
 
 @dataclass(frozen=True)
@@ -26,19 +26,19 @@ class NewSecret:
 
     name: str
     passwords: Mapping[str, str] = field(repr=False)
-    """By key."""
+    """The passwords, by their key in the Secret."""
 
     def manifest(self, spec: Spec) -> Manifest:
-        """Return it as it is applied."""
+        """Return the Secret's manifest."""
         data = {key: b64encode(text.encode()).decode() for key, text in self.passwords.items()}
         head = {"apiVersion": SECRET.api_version, "kind": SECRET.kind, "type": "Opaque"}
         return head | {"metadata": metadata.meta(spec, self.name), "data": data}
 
 
 def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
-    """Return the spec of a new deployment with a Secret, and that Secret where it is to be made.
+    """Password-protect a new deployment. Return its spec, and the Secret to create or None.
 
-    One that runs without a password goes on so: its clients know of none.
+    A deployment that already runs without a password is left so, since its clients send none.
 
     Raises:
         ClusterError: It may not be looked at, or the cluster does not answer.
@@ -50,6 +50,6 @@ def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
         return spec, None
     name = metadata.secret_name(spec)
     closed = replace(spec, access=replace(spec.access, password_secret=name))
-    if cluster.get(Ref(SECRET, name, spec.namespace)):  # of a deployment that was here before
+    if cluster.get(Ref(SECRET, name, spec.namespace)):  # reuse the Secret of an earlier deployment
         return closed, None
     return closed, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})

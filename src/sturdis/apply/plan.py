@@ -51,7 +51,7 @@ CHANGING = (
 )  # fmt: skip
 
 MERGED = (Action.LABEL, Action.GROW)
-"""Actions that change a part of an object that a controller owns: a pod, a claim."""
+"""Actions that patch an object which a controller owns, such as a pod or a PVC."""
 
 DELETING = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
 """Actions that begin by deleting their object."""
@@ -69,13 +69,13 @@ class Step:
     manifest: Manifest | None = None
     """What is applied, or merged into a pod or claim."""
     uid: str | None = None
-    """Of the object to delete; a newer one of the same name is left alone."""
+    """The UID of the object to delete. A newer object of the same name is left alone."""
     changes: Sequence[Change] = ()
     note: str = ""
     force: bool = False
     """Take over fields that belong to others."""
     logins: Sequence[Login] = ()
-    """Passwords that the server in a pod is told of."""
+    """The passwords to add to the running server's ACL users."""
 
     @property
     def is_change(self) -> bool:
@@ -91,9 +91,9 @@ class Plan:
     """Commands for the deployment."""
     steps: Sequence[Step]
     warnings: Sequence[str] = ()
-    """Warnings of admission, and what could not be read."""
+    """Warnings about the plan, including those of the API server's admission control."""
     downtime: str = ""
-    """How long writes will wait, in words; empty: nothing that serves is restarted."""
+    """A description of how long writes will pause; empty if no server or proxy restarts."""
 
     @property
     def changing(self) -> Sequence[Step]:
@@ -116,7 +116,7 @@ def intend(
     Args:
         spec: The deployment.
         objects: Its objects, in the order in which they are applied.
-        facts: The state of the deployment, which nothing forbids to change.
+        facts: The state of the deployment, after `objections.refuse` has passed.
         adopt: Whether to take over objects that others made.
     """
     return tuple(_intentions(spec, objects, facts, adopt=adopt))
@@ -170,18 +170,18 @@ def _stateful_set_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step
 
 def immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
     """Return the fields that differ and cannot be changed."""
-    wanted, found = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
+    wanted, actual = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
     return [
         field
         for field in IMMUTABLE
-        if any(manifests.drift(_bare(wanted.get(field)), _bare(found.get(field))))
+        if any(manifests.drift(_bare(wanted.get(field)), _bare(actual.get(field))))
     ]
 
 
 def _bare(value: Any) -> Any:
-    """Return claim templates without what the API server fills in, and without labels.
+    """Reduce volumeClaimTemplates to their names and specs, for comparison.
 
-    It never fills in a class, so that one without it differs from one with it.
+    The API server never defaults `storageClassName` there, so a missing class counts as a value.
     """
     if not isinstance(value, list):
         return value
@@ -232,7 +232,7 @@ def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
 def untried(
     step: Step, live: Manifest | None, refusal: ClusterError, *, has_namespace: bool
 ) -> Step | None:
-    """Return what to do about a step whose dry run was refused; None: refuse the plan.
+    """Return the step to use after its dry run was refused; None if the plan must fail.
 
     Args:
         step: The step.
@@ -242,10 +242,10 @@ def untried(
             whose policies say nothing about this one.
     """
     if step.ref.kind == NAMESPACE and live is not None and refusal.code == "cluster.forbidden":
-        found = next(manifests.drift(step.manifest, live), None)
-        if found is None:
+        difference = next(manifests.drift(step.manifest, live), None)
+        if difference is None:
             return Step(Action.UNCHANGED, step.ref)
-        return Step(Action.KEEP, step.ref, note=f"{found}; you have no right to change it")
+        return Step(Action.KEEP, step.ref, note=f"{difference}; you have no right to change it")
     is_elsewhere = step.ref.kind.namespaced and not has_namespace
     if is_elsewhere and refusal.code in {"cluster.forbidden", "cluster.refused"}:
         return replace(step, note=f"no dry run, as its namespace does not exist yet: {refusal.why}")
@@ -253,7 +253,7 @@ def untried(
 
 
 def complete(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Return all steps, with the replacement of a pod that would block the rollout."""
+    """Append the steps that add new passwords, and replace a pod that would block the rollout."""
     return (*steps, *_admitted(spec, facts), *_blocked(spec, facts, steps))
 
 
@@ -267,7 +267,7 @@ def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield who loses access when the deployment's NetworkPolicy is replaced."""
+    """Yield warnings on clients that lose access when the NetworkPolicy is replaced."""
     for ref, live in facts.live.items():
         if (ref.kind.kind, ref.name) == ("NetworkPolicy", spec.name):
             yield from narrowing_warnings(spec, live)
@@ -275,17 +275,17 @@ def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 def rights(steps: Sequence[Step]) -> list[Right]:
     """Return the rights that steps need beyond those for applying."""
-    found = []
+    needed = []
     for step in steps:
         if step.action in DELETING:
-            found.append(Right("delete", step.ref.kind, step.ref.namespace))
+            needed.append(Right("delete", step.ref.kind, step.ref.namespace))
         if step.action is Action.RECREATE:
-            found += [
+            needed += [
                 Right(verb, step.ref.kind, step.ref.namespace) for verb in ("create", "watch")
             ]
         if step.action in MERGED:
-            found.append(Right("patch", step.ref.kind, step.ref.namespace))
-    return found
+            needed.append(Right("patch", step.ref.kind, step.ref.namespace))
+    return needed
 
 
 def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
@@ -328,7 +328,7 @@ class Writer(Protocol):
         """Merge changes into an object."""
 
     def admit(self, logins: Sequence[Login]) -> None:
-        """Let users in by further passwords."""
+        """Add passwords to the running servers' ACL users."""
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
         """Delete the object with that uid, and wait until it is gone."""

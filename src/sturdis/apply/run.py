@@ -34,17 +34,17 @@ class Applied:
     done: bool
     """Whether the plan was carried out."""
     serves: bool
-    """False: nothing was applied, or nobody waited."""
+    """Whether it became ready; False if nothing was applied, or waiting was turned off."""
     seconds: float
-    """From the first change until it served."""
+    """The time from the first change until it was ready."""
     secret: NewSecret | None = None
-    """The passwords that were made for it."""
+    """The generated passwords; None if none were needed."""
     not_archived: Trouble | None = None
-    """Why its archiver stores nothing; None: it does, or nobody waited."""
+    """Why the archiver is not storing anything; None if it works or was not checked."""
     crowded: tuple[str, str] | None = None
-    """Which pods now share a node, and how to spread them; None: none do, or nobody waited."""
+    """Evidence and advice if a quorum of pods shares a node; None if not, or not checked."""
     first_proof: str = ""
-    """That the archive's first proof was started, or why not; empty: none was due."""
+    """A note that the first test restore was started, or why not; empty if none was due."""
 
 
 def apply(
@@ -64,18 +64,17 @@ def apply(
         spec: The deployment; None: `load_spec()`.
         agree: Called with the plan before anything is changed; returns whether to continue.
         adopt: Take over objects that others created, and their volume claim.
-        seconds: Longest wait until it serves; 0: do not wait; None: the longest start, plus 120.
+        seconds: Readiness timeout. 0 does not wait; None is the start budget plus 120 s, per pod.
         done: Called with each completed step.
         waiting: Called at least once a second until it serves.
 
     Raises:
-        ClusterError: It was refused before anything was changed, or at a step; or
-            `cluster.not_serving`.
+        ClusterError: The plan or one of its steps was refused; or `cluster.not_serving`.
         DataError: `data.newer_server`: the server could not read what the running one wrote.
     """
     request = target or ClusterRequest()
-    with connect(request, spec or load_spec(), helm_values=False) as (cluster, said):
-        wanted, secret = passwords.close(cluster, said)
+    with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
+        wanted, secret = passwords.close(cluster, resolved)
         live = Deployment(cluster, wanted, secret)
         planned = _plan(live, adopt=adopt, waits=seconds != 0)
         if not agree(planned):
@@ -84,16 +83,16 @@ def apply(
         plan.execute(planned, live, done)
         if seconds is None:
             seconds = liveness.start_budget(specs.maxmemory(wanted)) + progress.SPARE_SECONDS
-            seconds *= len(metadata.pod_numbers(wanted))  # one after another
+            seconds *= len(metadata.pod_numbers(wanted))  # they roll one by one
         if seconds:
             _wait(live, seconds, waiting)
             _wait_for_group(live)
-        lasted = time.monotonic() - start
+        elapsed = time.monotonic() - start
         trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
         is_provable = seconds and wanted.archive.store and wanted.archive.prove and not trouble
         nodes = nodes_of_servers(cluster, wanted) if seconds else {}
         return Applied(
-            planned, done=True, serves=seconds > 0, seconds=lasted, secret=secret,
+            planned, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
             not_archived=trouble, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
             first_proof=archiver.start_first_proof(cluster, wanted) if is_provable else "",
         )  # fmt: skip
@@ -162,35 +161,35 @@ def _tried(step: Step, facts: Facts, live: Deployment) -> Step:
     """Return a step with the changes that a dry run shows."""
     if step.action not in plan.TRIED or step.manifest is None:
         return step
-    found, has_namespace = facts.find(step.ref), facts.namespace is not None
+    existing, has_namespace = facts.find(step.ref), facts.namespace is not None
     try:
         result = live.tried(step, has_namespace=has_namespace)
     except ClusterError as error:
-        untried = plan.untried(step, found, error, has_namespace=has_namespace)
+        untried = plan.untried(step, existing, error, has_namespace=has_namespace)
         if untried is None:
             raise
         return untried
-    return plan.tried(step, found, result)
+    return plan.tried(step, existing, result)
 
 
 def _wait_for_group(live: Deployment) -> None:
-    """Return when several servers that are ready also fail over, and clients reach the master."""
+    """Resume any suspended failover, and wait for the proxy that routes clients to the master."""
     spec = live.spec
     if metadata.is_replicated(spec):
         live.resume_failover()  # a pod that was down at the time of the plan may still need it
     if metadata.has_proxy(spec):
-        live.wait_available(workload_ref(spec), on_every_node=False)  # one may be down
+        live.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
 
 
 def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None]) -> None:
     commands = live.cluster.commands
 
     def explain(state: DeploymentState) -> tuple[str, tuple[Trouble, ...]]:
-        found = troubles(state, commands)
-        if not found and live.spec.archive.store:  # a server without data waits for its archive
+        problems = troubles(state, commands)
+        if not problems and live.spec.archive.store:  # a server without data waits for its archive
             trouble = archiver.look(live.cluster, live.spec).trouble
-            found = (trouble,) if trouble else ()
-        return progress.stage(state), found
+            problems = (trouble,) if trouble else ()
+        return progress.stage(state), problems
 
     state = watch.wait(live.scenes(seconds), progress.is_available, explain, waiting)
     if isinstance(state, Progress):

@@ -1,4 +1,4 @@
-"""Adopting a deployment that others made: the conditions under which its data is kept."""
+"""Checks that adopting a deployment which Sturdis did not create will keep its data."""
 
 import functools
 import itertools
@@ -97,13 +97,13 @@ def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             "cluster.foreign",
             f"{ref} cannot be adopted: its clients would lose their data",
             why=why,
-            do=f"{_move(spec, facts)}; or, if nobody needs their data, stop the pods that it "
+            do=f"{_migration(spec, facts)}; or, if nobody needs their data, stop the pods that it "
             f"selects: {facts.commands.kubectl('get', 'pods')}",
         )
 
 
-def _move(spec: Spec, facts: Facts) -> str:
-    """Return how the jobs get to a deployment of another name."""
+def _migration(spec: Spec, facts: Facts) -> str:
+    """Return advice to migrate the jobs to a new deployment with another name."""
     migrate = facts.commands.sturdis("migrate", "--from", f"redis://{spec.name}")
     return f"set another name in the spec and apply it, then {migrate}    moves the jobs"
 
@@ -116,18 +116,18 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if release := owners.helm_release(live):
         yield f"it belongs to the Helm release {release}, whose next upgrade would revert this"
     containers = live["spec"]["template"]["spec"]["containers"]
-    words = [word for container in containers for word in _words_of(container)]
+    words = [word for container in containers for word in _command_line(container)]
     if spec.access.password_secret is None and any("requirepass" in word for word in words):
         yield "the running server requires a password; with this spec it would not"
 
 
-def _words_of(container: Mapping[str, Any]) -> list[str]:
+def _command_line(container: Mapping[str, Any]) -> list[str]:
     """Return the command line of a container."""
     return [*(container.get("command") or ()), *(container.get("args") or ())]
 
 
 def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
-    words = _words_of(container)
+    words = _command_line(container)
     if mount.get("subPath"):
         return f"its data is in {mount['subPath']} of the volume, ours in its root"
     for option, value in itertools.pairwise((*words, "")):
@@ -151,7 +151,7 @@ def _other_claim(spec: Spec, facts: Facts, claims: list[str]) -> ClusterError:
     where = f"in claim {', '.join(claims)}" if claims else "in no claim, and loses it with the pod"
     return refused(
         spec, f"it keeps its data {where}; ours is {wanted}, and a claim cannot be renamed",
-        _move(spec, facts),
+        _migration(spec, facts),
     )  # fmt: skip
 
 
@@ -173,7 +173,7 @@ def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
             move.why,
             why=f"{spec.name}-0 runs {old}, the spec has {specs.engine_image(spec)}",
             do=f"set engine.image in the spec to {old}, or to a newer release of it; or "
-            f"{_move(spec, facts)}",
+            f"{_migration(spec, facts)}",
         )
 
 
@@ -198,7 +198,7 @@ def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 
 def serving_image(pod: Manifest | None) -> str | None:
-    """Return the image of the running server; None: none is running."""
+    """Return the image of the running server; None if none is running."""
     if pod is None:
         return None
     container = server_container(pod["spec"])
@@ -209,12 +209,12 @@ def serving_image(pod: Manifest | None) -> str | None:
 
 
 def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the container that mounts the data; None: there is none."""
+    """Return the container that mounts the data volume; None if there is none."""
     for container in pod_spec.get("containers") or ():
         mounts = container.get("volumeMounts") or ()
         if any(mount["name"] == VOLUME for mount in mounts):
-            found: Mapping[str, Any] = container
-            return found
+            server: Mapping[str, Any] = container
+            return server
     return None
 
 
@@ -231,7 +231,7 @@ START = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START}"]
 """The command of our server's container, which always keeps an append-only file."""
 
 SETTING = "config-"
-"""Prefix of a setting in the answer."""
+"""The prefix of the lines with settings in the output of `deployment.SCRIPT`."""
 
 MULTI_PART = 7
 """First major release of Redis whose append-only file is several files, led by a manifest."""
@@ -262,8 +262,8 @@ def parse(text: str) -> Persistence | Unseen:
 
 
 def asked(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
-    """Return the container whose server must be asked for its persistence; None: there is none."""
-    if pod is None or not _is_of_others(stateful_set, pod["spec"]):
+    """Return the server's container if Sturdis did not deploy the pod; otherwise None."""
+    if pod is None or not _is_foreign(stateful_set, pod["spec"]):
         return None
     container = server_container(pod["spec"])
     return None if container is None else str(container["name"])
@@ -271,14 +271,14 @@ def asked(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
 
 def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     """Yield why the running server's data would be lost with it."""
-    found = _former_pod_spec(spec, facts)
-    if found is None:
+    pod_spec = _former_pod_spec(spec, facts)
+    if pod_spec is None:
         return
-    container = server_container(found)
+    container = server_container(pod_spec)
     if container is None:
         yield refused(
             spec, f"no container mounts its volume {VOLUME}, so its data is not there",
-            _move(spec, facts),
+            _migration(spec, facts),
         )  # fmt: skip
         return
     if _has_single_file(facts, container):
@@ -296,7 +296,7 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield the warning that only its arguments show that a server keeps an append-only file."""
+    """Warn if the server could not be queried, so that only its arguments show an AOF."""
     if _former_pod_spec(spec, facts) is None or isinstance(facts.persistence, Persistence):
         return
     why = facts.persistence.reason if facts.persistence else "it does not run"
@@ -304,18 +304,18 @@ def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 
 def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
-    """Return the pod spec of a server that others run and that has data; None: there is none."""
+    """Return the pod spec of a server that has data and was not deployed by Sturdis, or None."""
     live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     if facts.pod is not None:
-        found: Mapping[str, Any] = facts.pod["spec"]
+        pod_spec: Mapping[str, Any] = facts.pod["spec"]
     elif live is not None and facts.claim is not None:
-        found = live["spec"]["template"]["spec"]
+        pod_spec = live["spec"]["template"]["spec"]
     else:
         return None
-    return found if _is_of_others(live, found) else None
+    return pod_spec if _is_foreign(live, pod_spec) else None
 
 
-def _is_of_others(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> bool:
+def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> bool:
     if stateful_set is not None and owners.is_ours(stateful_set):
         return False
     container = server_container(pod_spec)
@@ -323,11 +323,11 @@ def _is_of_others(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) ->
 
 
 def _wrong_persistence(
-    spec: Spec, facts: Facts, container: Mapping[str, Any], found: Persistence
+    spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence
 ) -> Iterator[ClusterError]:
     mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == VOLUME)
     wanted = {"dir": next(mounts).rstrip("/"), **OURS}
-    for name, value in found.settings.items():
+    for name, value in persistence.settings.items():
         if value.rstrip("/") != wanted[name]:
             yield refused(
                 spec, f"its server runs with {name} {value}, not {wanted[name]}",
@@ -336,27 +336,27 @@ def _wrong_persistence(
     cli = functools.partial(_redis_cli, spec, facts, container)
     wait = f"`{cli('info', 'persistence')}` until it says aof_rewrite_in_progress:0"
     then = f"then {wait}; then {facts.adopt_command}"
-    if not found.is_on:
+    if not persistence.is_on:
         yield refused(
             spec, "its server keeps no append-only file (appendonly no), and ours needs one",
             "if its volume holds an appendonlydir or appendonly.aof, copy that first, since "
             f"the server replaces it; {cli('config', 'set', 'appendonly', 'yes')}; {then}",
         )  # fmt: skip
-    elif found.is_rewriting:
+    elif persistence.is_rewriting:
         yield refused(
             spec, "its server is still writing its append-only file",
             f"{wait}; then {facts.adopt_command}",
         )  # fmt: skip
-    elif found.has_failed:
+    elif persistence.has_failed:
         yield refused(
             spec, "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
             f"make room on the volume, {cli('bgrewriteaof')}; {then}",
         )  # fmt: skip
-    elif found.databases > servers.DATABASES:
+    elif persistence.databases > servers.DATABASES:
         yield refused(
             spec,
-            f"its server has {found.databases} databases, and ours {servers.DATABASES}: what the "
-            "append-only file says of the others would change the first ones",
+            f"its server has {persistence.databases} databases, and ours {servers.DATABASES}: what "
+            "the append-only file says of the others would change the first ones",
             f"move away what is in databases {servers.DATABASES} and up; {cli('bgrewriteaof')}; "
             f"{wait}; then start it with databases {servers.DATABASES}, and {facts.adopt_command}",
         )
@@ -366,8 +366,8 @@ def _has_single_file(facts: Facts, container: Mapping[str, Any]) -> bool:
     if isinstance(facts.persistence, Persistence):
         major = facts.persistence.version.partition(".")[0]
         return major.isdecimal() and int(major) < MULTI_PART
-    found = servers.server_of(container["image"])
-    return found is not None and found.product == "redis" and found.version[0] < MULTI_PART
+    server = servers.server_of(container["image"])
+    return server is not None and server.product == "redis" and server.version[0] < MULTI_PART
 
 
 def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> ClusterError:
@@ -381,7 +381,7 @@ def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> Clus
 
 
 def _is_on_by_arguments(container: Mapping[str, Any]) -> bool:
-    words = [part for word in _words_of(container) for part in word.split()]
+    words = [part for word in _command_line(container) for part in word.split()]
     pairs = itertools.pairwise(words)
     values = [value for option, value in pairs if option == "--appendonly"]
     return values[-1:] == ["yes"]

@@ -36,13 +36,13 @@ def _live_set(spec: Spec, facts: Facts) -> Manifest | None:
 
 
 def scales_out(spec: Spec, facts: Facts) -> bool:
-    """Return whether the spec makes three servers of one."""
+    """Return whether the spec turns a single server into three with sentinels."""
     live = _live_set(spec, facts)
     return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
 
 
 def scales_in(spec: Spec, facts: Facts) -> bool:
-    """Return whether the spec makes one server of three."""
+    """Return whether the spec turns three servers with sentinels into a single one."""
     live = _live_set(spec, facts)
     return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
 
@@ -53,7 +53,7 @@ def is_changed(spec: Spec, facts: Facts) -> bool:
 
 
 def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
-    """Yield that a StatefulSet of others cannot be adopted with sentinels, its own or ours."""
+    """Yield an error if a StatefulSet to adopt has sentinels, or the spec asks for them."""
     live = _live_set(spec, facts)
     if live is None or owners.is_ours(live):
         return
@@ -86,7 +86,7 @@ def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
         )
     if scales_in(spec, facts):
         yield from _scale_in_objections(spec, facts)
-    elif not _refuses_its_volume(facts.pod):  # then three servers again are the repair
+    elif not _refuses_its_volume(facts.pod):  # if it does, going back to three servers is the fix
         yield from _scale_out_objections(spec, facts, live)
 
 
@@ -104,8 +104,8 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
             why="--prepare works on the servers that run",
             do="name their cluster with --context, and their environment with --env",
         )
-    if found := next(objections(spec, facts), None):
-        raise found
+    if objection := next(objections(spec, facts), None):
+        raise objection
 
 
 def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -149,15 +149,17 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
 
 
 def _refuses_its_volume(pod: Manifest | None) -> bool:
-    """Return whether a single server does not start because no hand-over came before it."""
+    """Return whether a pod refuses to start because it was scaled in without a hand-over."""
     if pod is None or manifests.is_ready(pod):
         return False
-    ends = (
+    terminations = (
         (status.get(state) or {}).get("terminated") or {}
         for status in container_statuses(pod)
         for state in ("state", "lastState")
     )
-    return any(hand_over.MEMBER_VOLUME in end.get("message", "") for end in ends)
+    return any(
+        hand_over.MEMBER_VOLUME in termination.get("message", "") for termination in terminations
+    )
 
 
 def _refusal(spec: Spec, why: str, do: str) -> SpecError:
@@ -166,13 +168,15 @@ def _refusal(spec: Spec, why: str, do: str) -> SpecError:
 
 
 def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
-    """Yield what the running servers need before any object changes."""
+    """Yield the hand-over, or the resumption of failover, that must precede object changes."""
     first = Ref(POD, metadata.pod_name(spec), spec.namespace)
     if scales_in(spec, facts) and members.next_move(facts.members).verb is not Verb.DONE:
-        master = next((one.name for one in facts.members if one.role == "master"), first.name)
+        master = next(
+            (member.name for member in facts.members if member.role == "master"), first.name
+        )
         role = "stays master" if master == first.name else f"takes over from {master} as master"
         yield Step(Action.HAND_OVER, first, note=f"it {role}, and failover is suspended")
-    elif metadata.is_replicated(spec) and any(one.is_suspended for one in facts.members):
+    elif metadata.is_replicated(spec) and any(member.is_suspended for member in facts.members):
         yield Step(Action.RESUME, first, note="failover was suspended for topology: single")
 
 
@@ -198,7 +202,10 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
 
 
 def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Return the steps so that no new server waits for an archiver whose image is not there."""
+    """Reorder the steps so that the archiver's image is pulled before a new server is created.
+
+    An empty server waits for the archiver, so a wrong image would leave it hanging.
+    """
     ordered = list(steps)
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
     is_new = any(step.ref == stateful_set and step.action is Action.CREATE for step in steps)
@@ -216,7 +223,7 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
     Kubernetes replaces the last pod first, whose successor would have to hand over again. So the
     rollout is held back until that successor, the first pod, has been replaced.
     """
-    pod, roles = facts.pod, [one.role for one in facts.members]
+    pod, roles = facts.pod, [member.role for member in facts.members]
     if pod is None or roles != ["slave", "slave", "master"]:
         return tuple(steps)
     if not (manifests.is_ready(pod) and hand_over.hands_over(pod)):
@@ -278,7 +285,7 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 
 def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
-    """Return how long the steps make writes wait; empty: they restart nothing that serves."""
+    """Describe how long the steps pause writes; empty if no server or proxy restarts."""
     notices = []
     if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
         notices.append(downtime.switch_notice(spec))
@@ -304,5 +311,5 @@ def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
 
 
 def _adopts_pod(step: Step, facts: Facts) -> bool:
-    """Return whether a step is that of a StatefulSet which finds a pod to adopt and replace."""
+    """Return whether a step concerns a StatefulSet that will adopt an existing pod."""
     return step.ref.kind == STATEFUL_SET and facts.pod is not None

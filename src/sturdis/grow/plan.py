@@ -1,4 +1,4 @@
-"""The steps of growing, decided from the cluster's state: a later run completes an interrupted one.
+"""Plans a volume expansion from the cluster's state, so a rerun completes an interrupted one.
 
     claim requests less         grow it
     volume has less             wait until it has grown
@@ -43,20 +43,24 @@ AT_THE_STORAGE = "Resizing"
 
 
 def asked_bytes(claim: Manifest) -> int:
-    """Return the bytes that a claim asks for."""
+    """Return the size that a PVC requests, in bytes."""
     return units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
 
 
 def actual_bytes(claim: Manifest) -> int:
-    """Return the bytes that a claim has; 0: not known."""
+    """Return a PVC's actual capacity in bytes; 0 if unknown."""
     capacity = (claim.get("status") or {}).get("capacity") or {}
     return units.parse_bytes(capacity.get("storage", "0"))
 
 
 def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
     """Return the conditions that hold, by their type."""
-    found = (claim.get("status") or {}).get("conditions") or ()
-    return {item["type"]: item for item in found if item.get("status") == "True"}
+    conditions = (claim.get("status") or {}).get("conditions") or ()
+    return {
+        condition["type"]: condition
+        for condition in conditions
+        if condition.get("status") == "True"
+    }
 
 
 def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
@@ -69,7 +73,7 @@ def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
 
 
 def template_size(stateful_set: Manifest) -> int:
-    """Return the bytes that a StatefulSet's claim template requests; 0: it has none of ours."""
+    """Return the bytes that a StatefulSet's `data` claim template requests; 0 without one."""
     template = _template(stateful_set["spec"])
     return 0 if template is None else asked_bytes(template)
 
@@ -93,11 +97,11 @@ def grown_set(live: Manifest, wanted: int) -> Manifest:
         wanted: Size of the volume, in bytes.
     """
     meta = live["metadata"]
-    notes = dict(meta.get("annotations") or {})
-    notes.pop(LAST_APPLIED, None)
+    annotations = dict(meta.get("annotations") or {})
+    annotations.pop(LAST_APPLIED, None)
     kept: Manifest = {"name": meta["name"], "namespace": meta["namespace"]}
     kept |= {"labels": meta["labels"]} if meta.get("labels") else {}
-    kept |= {"annotations": notes} if notes else {}
+    kept |= {"annotations": annotations} if annotations else {}
     spec: Manifest = _without_nulls(copy.deepcopy(live["spec"]))
     if templates := spec.get("volumeClaimTemplates"):
         spec["volumeClaimTemplates"] = [_claim(template, wanted) for template in templates]
@@ -105,7 +109,7 @@ def grown_set(live: Manifest, wanted: int) -> Manifest:
 
 
 def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
-    """Return the StatefulSet for a pod that lost its own.
+    """Return the StatefulSet to create for a pod whose own was deleted.
 
     Args:
         rendered: The StatefulSet of the spec.
@@ -129,7 +133,7 @@ def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
 
 
 def _claim(template: Manifest, wanted: int) -> Manifest:
-    """Return a claim template without what the API server fills in, ours of the wanted size."""
+    """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
     meta, spec = template["metadata"], copy.deepcopy(template["spec"])
     if meta["name"] == VOLUME:
         spec["resources"]["requests"]["storage"] = units.canonical_bytes(wanted)
@@ -139,7 +143,7 @@ def _claim(template: Manifest, wanted: int) -> Manifest:
 def _without_nulls(value: Any) -> Any:
     """Return a value without the nulls that the API server adds."""
     if isinstance(value, dict):
-        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
+        return {key: _without_nulls(child) for key, child in value.items() if child is not None}
     if isinstance(value, list):
         return [_without_nulls(item) for item in value]
     return value
@@ -150,20 +154,20 @@ REQUEST = "spec.resources.requests.storage"
 
 @dataclass(frozen=True)
 class GrowPlan:
-    """Everything that growing does."""
+    """The plan of a volume expansion."""
 
     commands: Commands
     """Commands for the deployment."""
     size: str
     """Wanted size of the volume."""
     claim: Step | None
-    """None: it requests that already."""
+    """The step that resizes the PVC; None if it already requests that size."""
     waits: bool
-    """Whether the volume has less now."""
+    """Whether the volume is still too small, so that `grow` must wait for it."""
     stateful_set: Step | None
-    """None: it is up to date, or managed in Git."""
+    """The step that re-creates the StatefulSet; None if it is up to date or managed in Git."""
     keeper: str = ""
-    """What manages the StatefulSet in Git, where its new size must be committed; empty: nothing."""
+    """The GitOps tool or Helm release that must be given the new size; empty if none."""
     warnings: Sequence[str] = ()
     other_claims: Sequence[Step] = ()
     """With several servers, the steps for further claims."""
@@ -225,7 +229,7 @@ def decide(
 
 
 def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -> str:
-    """Return how long writes wait; only a StatefulSet that is made from the spec replaces pods."""
+    """Describe the pause of writes. Pods restart only if the old pod template is unknown."""
     if step is None or step.action is not Action.CREATE or isinstance(former, dict):
         return ""
     return f"if the spec differs from what runs, {restart_notice(spec)}"
@@ -246,21 +250,21 @@ def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> Grow
     wanted = specs.storage_size(spec)
     claims = [(member.claim, member) for member in members if member.claim is not None]
     for claim, member in claims:
-        if found := next(_claim_objections(spec, member, claim), None):
-            raise found
+        if objection := next(_claim_objections(spec, member, claim), None):
+            raise objection
     steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < wanted]
     waits = not all(is_grown(claim, member.pod, wanted) for claim, member in claims)
     return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
 
 
 def git_keeper_of(facts: Facts) -> str:
-    """Return what manages the deployment in Git; empty: nothing that can be seen."""
-    found = (
-        kubernetes_owners.git_keeper(item, facts.applications)
-        for item in facts.live.values()
-        if item
+    """Return the GitOps tool that manages the deployment; empty if none is visible."""
+    keepers = (
+        kubernetes_owners.git_keeper(manifest, facts.applications)
+        for manifest in facts.live.values()
+        if manifest
     )
-    return next(filter(None, found), "")
+    return next(filter(None, keepers), "")
 
 
 def _helm_release(spec: Spec, facts: Facts) -> str:
@@ -284,13 +288,13 @@ def is_orphaned(spec: Spec, facts: Facts) -> bool:
 
 def rights(spec: Spec, growth: GrowPlan) -> list[Right]:
     """Return the rights that the user needs."""
-    here = spec.namespace
-    found = plan.rights(growth.changing)
+    namespace = spec.namespace
+    needed = plan.rights(growth.changing)
     if growth.stateful_set is not None:
-        found += [Right(verb, STATEFUL_SET, here) for verb in ("create", "patch")]
+        needed += [Right(verb, STATEFUL_SET, namespace) for verb in ("create", "patch")]
     if not growth.is_done:
-        found += [Right("watch", kind, here) for kind in (CLAIM, STATEFUL_SET, POD)]
-    return list(dict.fromkeys(found))
+        needed += [Right("watch", kind, namespace) for kind in (CLAIM, STATEFUL_SET, POD)]
+    return list(dict.fromkeys(needed))
 
 
 def _claim_step(spec: Spec, claim: Manifest) -> Step:
@@ -314,17 +318,17 @@ def _stateful_set_step(
         return Step(Action.CREATE, ref, restored_set(rendered, template), note=note)
     if not _is_behind(spec, facts) and not live["metadata"].get("deletionTimestamp"):
         return None
-    wanted, says = specs.storage_size(spec), template_size(live)
+    wanted, current = specs.storage_size(spec), template_size(live)
     changes = (
         Change(
             f"spec.volumeClaimTemplates[data].{REQUEST}",
-            units.canonical_bytes(says),
+            units.canonical_bytes(current),
             units.canonical_bytes(wanted),
         ),
     )
     note = "its volume template cannot be changed; its pod keeps running"
-    made = grown_set(live, wanted)
-    return Step(Action.RECREATE, ref, made, live["metadata"]["uid"], changes, note=note)
+    manifest = grown_set(live, wanted)
+    return Step(Action.RECREATE, ref, manifest, live["metadata"]["uid"], changes, note=note)
 
 
 def _is_behind(spec: Spec, facts: Facts) -> bool:
@@ -373,13 +377,13 @@ def growth_stage(scene: DeploymentState, wanted: int) -> str:
     """Return what the wait is for, in a few words; `wanted` is in bytes."""
     if scene.claim is None:
         return "the claim does not exist"
-    found, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
-    if ON_A_NODE in found:
+    conditions, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
+    if ON_A_NODE in conditions:
         return "the volume has grown; its node grows the file system"
-    if AT_THE_STORAGE in found:
+    if AT_THE_STORAGE in conditions:
         return "the storage grows the volume"
-    has, size = (units.canonical_bytes(item) for item in (actual_bytes(scene.claim), wanted))
-    return f"claim {name} has {has} of {size}"
+    actual, size = (units.canonical_bytes(item) for item in (actual_bytes(scene.claim), wanted))
+    return f"claim {name} has {actual} of {size}"
 
 
 def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
@@ -392,36 +396,36 @@ def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble
     return () if scene.claim is None else tuple(_troubles(scene, scene.claim, commands))
 
 
-def _troubles(scene: DeploymentState, claim: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> Iterator[Trouble]:
     name = claim["metadata"]["name"]
-    look = commands.kubectl("describe", "pvc", name)
-    event = latest(scene, claim, "VolumeResizeFailed")
-    failed = [one for kind, one in claim_conditions(claim).items() if kind in FAILED]
+    describe = commands.kubectl("describe", "pvc", name)
+    event = latest(state, claim, "VolumeResizeFailed")
+    failed = [condition for kind, condition in claim_conditions(claim).items() if kind in FAILED]
     if event is not None or failed:
-        words = event["message"] if event is not None else failed[0].get("message", "")
-        yield Trouble("growing", f"the storage does not grow claim {name}", words, look)
+        message = event["message"] if event is not None else failed[0].get("message", "")
+        yield Trouble("growing", f"the storage does not grow claim {name}", message, describe)
         return
-    on_the_node = latest(scene, scene.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
+    on_the_node = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
     if on_the_node is not None:
         yield Trouble(
             "file system", f"the file system of claim {name} does not grow",
-            on_the_node["message"], look,
+            on_the_node["message"], describe,
         )  # fmt: skip
     elif ON_A_NODE in claim_conditions(claim):
-        said = claim_conditions(claim)[ON_A_NODE].get("message", "")
-        pod = name if scene.pod is None else scene.pod["metadata"]["name"]
+        pending = claim_conditions(claim)[ON_A_NODE].get("message", "")
+        pod = name if state.pod is None else state.pod["metadata"]["name"]
         restart = commands.kubectl("delete", "pod", pod.removeprefix("data-"))
         yield Trouble(
             "file system", f"the file system of claim {name} has not grown yet",
-            said or "its volume has",
+            pending or "its volume has",
             f"wait; some drivers grow a volume only when its pod restarts: {restart}",
         )  # fmt: skip
     elif AT_THE_STORAGE not in claim_conditions(claim):
-        waits = latest(scene, claim, "ExternalExpanding")
+        expanding = latest(state, claim, "ExternalExpanding")
         yield Trouble(
             "growing", f"nothing has begun to grow claim {name}",
-            waits["message"] if waits is not None else "no resizer has reported anything",
-            f"{look}; check that the resizer of class {claim['spec'].get('storageClassName')} "
+            expanding["message"] if expanding is not None else "no resizer has reported anything",
+            f"{describe}; check that the resizer of class {claim['spec'].get('storageClassName')} "
             "runs, and read its log",
         )  # fmt: skip
 
@@ -446,9 +450,9 @@ def refuse_growth(spec: Spec, facts: Facts) -> None:
     Raises:
         ClusterError: The first reason not to.
     """
-    found = next(_objections(spec, facts), None)
-    if found is not None:
-        raise found
+    objection = next(_objections(spec, facts), None)
+    if objection is not None:
+        raise objection
 
 
 def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -513,16 +517,16 @@ def _unbound(facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
 
 
 def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    found, name = facts.storage_class, manifests.class_of(facts.claim)
-    if found is None:
+    storage_class, name = facts.storage_class, manifests.class_of(facts.claim)
+    if storage_class is None:
         yield ClusterError(
             "cluster.storage_class",
             f"the cluster has no StorageClass {name}",
             why="a volume can grow only if its class allows it",
             do=f"create the class {name} again, with allowVolumeExpansion: true",
         )
-    elif isinstance(found, dict) and not found.get("allowVolumeExpansion"):
-        driver = found.get("provisioner", "its driver")
+    elif isinstance(storage_class, dict) and not storage_class.get("allowVolumeExpansion"):
+        driver = storage_class.get("provisioner", "its driver")
         allow = ("patch", "storageclass", name, "-p", '{"allowVolumeExpansion":true}')
         patch = facts.commands.kubectl(*allow, namespace="")
         yield ClusterError(
@@ -535,7 +539,7 @@ def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
-    """Return the files of the tree that hold the size of one deployment, and the sums.
+    """Return the rendered file that holds a deployment's volume size, and the checksum file.
 
     Args:
         file: The whole spec.

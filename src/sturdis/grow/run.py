@@ -27,7 +27,7 @@ from sturdis.spec.load import load_spec
 from sturdis.target import ClusterRequest
 
 GROW_SECONDS = 600.0
-"""Longest wait for a volume to grow, unless another is named: storages in clouds take minutes."""
+"""The default timeout for a volume to grow. Cloud storage can take minutes."""
 
 TAKEN_OVER_SECONDS = 60.0
 """Longest wait until the new StatefulSet owns the pod: that takes a moment, or never happens."""
@@ -49,7 +49,7 @@ class Deployment(Writer, Protocol):
         """Return those of the rights that the user does not have."""
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield the deployment's state whenever it changes, and each second, for so long."""
+        """Yield the deployment's state at every change, and each second, for `seconds`."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Member:
         return replace(facts, pod=self.cluster.get(place.pod), claim=self.cluster.get(place.claim))
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield this server's state whenever it changes, and each second, for so long."""
+        """Yield this server's state at every change, and each second, for `seconds`."""
         return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).scenes()
 
 
@@ -78,9 +78,9 @@ class Grown:
     done: bool
     """Whether the plan was carried out."""
     seconds: float
-    """From the first change until the StatefulSet owns its pod again."""
+    """The time from the first change until the StatefulSet owned its pod again."""
     ran_on: bool | None
-    """Whether every pod is still the same; None: there was none, or nothing was done."""
+    """Whether no pod was replaced; None if there was no pod, or nothing was done."""
 
 
 def grow(
@@ -113,8 +113,8 @@ def grow(
             installed, storage=structs.replace(installed.storage, size=spec.storage.size)
         )
         live = deployment.Deployment(cluster, wanted)
-        several = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
-        members = [Member(cluster, wanted, number) for number in several]
+        ordinals = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
+        members = [Member(cluster, wanted, number) for number in ordinals]
         return grow_deployment(
             wanted, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
         )
@@ -140,13 +140,13 @@ def grow_deployment(
     start = time.monotonic()
     execute(growth.before_the_wait(), live, done)
     watched: Sequence[Deployment | Member] = members or [live]
-    for one, seen in zip(watched, before or [facts], strict=True):
-        if growth.waits and seen.claim is not None:
-            _wait(spec, one, growth, waiting, seconds)
+    for server, state in zip(watched, before or [facts], strict=True):
+        if growth.waits and state.claim is not None:
+            _wait(spec, server, growth, waiting, seconds)
     execute(growth.after_the_wait(), live, done)
-    former = [seen.pod for seen in before or [facts]]
-    pods = [_kept_pod(one, growth) for one in watched] if growth.stateful_set else former
-    kept = [_uid(old) == _uid(new) for old, new in zip(former, pods, strict=True) if old]
+    old_pods = [state.pod for state in before or [facts]]
+    pods = [_kept_pod(server, growth) for server in watched] if growth.stateful_set else old_pods
+    kept = [_uid(old) == _uid(new) for old, new in zip(old_pods, pods, strict=True) if old]
     ran_on = all(kept) if kept else None
     return Grown(growth, done=True, seconds=time.monotonic() - start, ran_on=ran_on)
 
