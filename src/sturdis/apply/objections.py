@@ -148,9 +148,8 @@ def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterErr
     foreign = [
         (ref, manifest) for ref, manifest in existing.items() if not owners.is_ours(manifest)
     ]
-    foreign.sort(
-        key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE}
-    )  # the most telling first
+    # The error names the first, so prefer a StatefulSet or Service.
+    foreign.sort(key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE})
     if foreign:
         yield applied_by_others(
             foreign[0][0],
@@ -319,10 +318,11 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
     name = spec.access.password_secret or ""
     if facts.pod is None or facts.secret_keys is not None or not is_ready(facts.pod):
         return ""
-    containers = facts.pod["spec"]["containers"]
-    if STURDIS.variable not in {
-        manifest["name"] for part in containers for manifest in part.get("env") or ()
-    }:
+    variables = set()
+    for container in facts.pod["spec"]["containers"]:
+        for variable in container.get("env") or ():
+            variables.add(variable["name"])
+    if STURDIS.variable not in variables:
         return ""
     lines = "".join(f"{key}=%s\\n" for key in OWNERS)
     values = " ".join(f'"${user.variable}"' for user in OWNERS.values())
