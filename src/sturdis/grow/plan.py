@@ -268,7 +268,7 @@ def git_keeper_of(facts: Facts) -> str:
 
 
 def _helm_release(spec: Spec, facts: Facts) -> str:
-    """Return the release of a chart of ours that no GitOps tool manages; empty: there is none."""
+    """Return the Helm release of the deployment; empty if it has none, or is managed in Git."""
     # The Service stays while the StatefulSet is deleted for the upgrade.
     service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
     if service is None or service["spec"].get("selector") != metadata.selector(spec):
