@@ -64,7 +64,7 @@ def about_workers(server: Server) -> dict[str, Diagnosis]:
     return {one.queue: one for one in examined(server).found if one.id.startswith("workers.")}
 
 
-def test_timeouts_that_are_shorter_than_the_blocking_read(app, server):
+def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
     app.do("timeouts", server)
     wait_until(lambda: any(int(one["age"]) > 5 for one in readers(server, "command")), "timeouts")
     for _attempt in range(3):  # on a busy machine a reconnect may take longer than doctor waits
@@ -81,7 +81,7 @@ def test_timeouts_that_are_shorter_than_the_blocking_read(app, server):
     assert about_workers(server) == {}
 
 
-def test_connections_that_were_dropped_on_the_way(app, server):
+def test_detects_connections_dropped_by_a_proxy(app, server):
     app.do("behind-proxy", server)
     app.do("add", server)
     app.await_all_jobs("proxied")
@@ -112,7 +112,7 @@ def fail_over(app: Application, old: Server, new: Server) -> None:
     app.do("add", new)
 
 
-def test_a_worker_that_stays_on_the_former_master(app, server, tmp_path):
+def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
     settings = (*SETTINGS, "--repl-diskless-sync-delay", "0")
     with start_server(tmp_path / "new", *settings) as new:
         new.call("REPLICAOF", LOOPBACK, server.port)
@@ -184,7 +184,7 @@ while now() < began + 1.05 do end
 """
 
 
-def test_a_script_that_blocked_the_server_is_put_down_to_its_queue(server):
+def test_blocking_script_is_attributed_to_its_queue(server):
     server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
     server.call("EVAL", BLOCK, 1, "bull:mails:completed", "a job's secret")
     found = told(examined(server), "load.costly")

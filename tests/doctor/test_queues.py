@@ -43,7 +43,7 @@ def backlog(arrivals, fetches, waiting=600, **live):
     return sight(queues=moving, clients=[BUSY], **live)
 
 
-def test_a_growing_backlog_comes_with_the_time_until_memory_is_full():
+def test_growing_backlog_estimates_time_until_memory_is_full():
     shares = [MemoryShare("waiting", MAILS, "waiting", 600, 600_000)]
     info = healthy.INFO | {"used_memory": "1000000", "maxmemory": "4600000"}
     seen = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
@@ -83,7 +83,7 @@ def slowed_down(history):
     return only(sight(queues=queue(before, after, history=history, seconds=2), clients=[BUSY]))
 
 
-def test_a_backlog_has_the_duration_of_the_newest_jobs():
+def test_backlog_uses_duration_of_the_newest_jobs():
     fast = [(75 + number, 0.15) for number in range(200)]
     slow = [(2.5 * number, 2.5) for number in range(30)]
     events = [Event(number / 2, "waiting", f"new-{number}") for number in range(600)]
@@ -94,7 +94,7 @@ def test_a_backlog_has_the_duration_of_the_newest_jobs():
     assert f"A job takes {lasting(2.5)}" in finding.why
 
 
-def test_a_backlog_has_no_duration_from_old_kept_jobs():
+def test_backlog_ignores_duration_of_old_jobs():
     kept = [Job(str(number), started=480.15, finished=480) for number in range(5)]
     assert "A job takes" not in slowed_down(History(completed=kept)).why
 
@@ -108,7 +108,7 @@ def test_the_last_finished_job_may_be_a_removed_one():
     assert "finished 20 s ago" in without_workers(History([Event(20, "completed", "6")]))
 
 
-def test_kept_jobs_date_the_last_finished_one_only_if_all_are_kept():
+def test_last_finish_time_needs_all_jobs_to_be_kept():
     assert "finished 8 min ago" in without_workers(History(waiting=[Job("7")]))
     assert "finished" not in without_workers(History(waiting=[Job("7", is_kept=False)]))
 
@@ -119,7 +119,7 @@ def test_the_last_failed_job_may_be_a_removed_one():
     assert "the last one 20 s ago" in only(sight(queues=failing, clients=[WORKER])).seen
 
 
-def test_lifo_jobs_that_nobody_takes_stand_still():
+def test_detects_stuck_lifo_jobs():
     after = replace(IDLE, counts=IDLE.counts | {"waiting": 5}, counter=11, next_jobs=("11",))
     assert ids(sight(queues=queue(IDLE, after))) == ["workers.none"]
 
@@ -128,11 +128,11 @@ def test_the_lock_of_a_killed_worker_does_not_make_it_busy():
     assert ids(sight(queues=queue(CALM, standstill=Standstill(busy=5)))) == ["workers.none"]
 
 
-def test_a_replica_does_not_judge_workers():
+def test_workers_are_not_judged_on_a_replica():
     assert "workers.none" not in ids(sight(queues=queue(IDLE), **risen(role="slave")))
 
 
-def test_workers_of_a_similar_queue_that_has_its_own_jobs_are_not_misdirected():
+def test_workers_of_a_similar_active_queue_are_not_misdirected():
     staging = replace(IDLE, queue=Queue("staging", "mails"), counts={}, next_jobs=())
     worker = replace(WORKER, name=NAME.replace("bull", "staging"))
     told = only(sight(queues=(*queue(IDLE), *queue(staging)), clients=[worker]))
@@ -154,12 +154,12 @@ OVERDUE = replace(IDLE, counts={"delayed": 2}, due=2, next_jobs=())
         (History(checked=10), [], "workers.idle"),
     ],
 )
-def test_overdue_jobs_beside_a_free_worker(history, others, name):
+def test_reports_overdue_jobs_with_an_idle_worker(history, others, name):
     overdue = queue(OVERDUE, history=history, standstill=Standstill(checked=20))
     assert ids(sight(queues=overdue, clients=[WORKER, *others])) == [name]
 
 
-def test_a_worker_that_nothing_woke_is_given_its_drain_delay():
+def test_sleeping_worker_is_allowed_its_drain_delay():
     fresh = queue(IDLE, history=History(), standstill=Standstill(waited=3))
     assert ids(sight(queues=fresh, clients=[WORKER])) == []
     assert ids(sight(queues=fresh, clients=[replace(WORKER, idle=40)])) == ["workers.release"]
@@ -168,14 +168,14 @@ def test_a_worker_that_nothing_woke_is_given_its_drain_delay():
 @pytest.mark.parametrize(
     ("age", "uptime", "names"), [(5000, 9000, []), (60, 9000, ["jobs.locked"]), (60, 65, [])]
 )
-def test_a_long_lock_is_only_blamed_if_its_worker_cannot_be_connected(age, uptime, names):
+def test_long_lock_is_blamed_only_if_its_worker_is_gone(age, uptime, names):
     history = History(active=[Job("6", started=500, lock=3000)])
     working = queue(replace(CALM, counts={"active": 1}), history=history)
     live = risen(uptime_in_seconds=str(uptime))
     assert ids(sight(queues=working, clients=[replace(WORKER, age=age)], **live)) == names
 
 
-def test_the_locks_of_a_worker_that_may_have_been_replaced_at_once_are_a_note():
+def test_locks_of_a_possibly_replaced_worker_are_a_note():
     history = History(active=[Job(job, started=70.4, lock=3000) for job in "56"])
     working = queue(replace(CALM, counts={"active": 2}), history=history)
     live = risen(uptime_in_seconds="9000")
@@ -184,7 +184,7 @@ def test_the_locks_of_a_worker_that_may_have_been_replaced_at_once_are_a_note():
     assert "del bull:mails:5:lock bull:mails:6:lock" in notes(seen)[0]
 
 
-def test_only_jobs_with_the_prevailing_error_are_to_be_retried():
+def test_retry_covers_only_the_most_common_error():
     errors = ("no route", "no route", "no route", "cancelled")
     history = History([Event(5, "failed", str(job), why) for job, why in enumerate(errors)])
     failing = queue(replace(CALM, counts=CALM.counts | {"failed": 4}), history=history)
@@ -192,7 +192,7 @@ def test_only_jobs_with_the_prevailing_error_are_to_be_retried():
     assert f"retry bull:mails --signature {signature_id('no route')}" in advice
 
 
-def test_a_repeatable_of_bull_is_not_in_an_older_format():
+def test_bull_repeatable_is_not_called_legacy():
     of_bull = replace(CALM, has_settings=False, legacy=("a::::0 1 * * *",))
     assert ids(sight(queues=queue(of_bull), clients=[BUSY])) == []
 
@@ -206,21 +206,21 @@ def test_the_stalls_of_one_restart_are_a_note(age, names):
     assert all("crash" not in one.why for one in found(seen))
 
 
-def test_failures_that_are_not_kept_are_read_from_the_events():
+def test_removed_failures_are_read_from_events():
     history = History([Event(5, "failed", job, "no route") for job in "1234"])
     told = only(sight(queues=queue(CALM, history=history), clients=[BUSY]))
     assert (told.id, "no route" in told.seen) == ("jobs.failing", True)
     assert "queues retry" not in told.do
 
 
-def test_the_id_of_an_unfinished_job_is_meant_to_be_ignored():
+def test_duplicate_id_of_an_unfinished_job_is_intended():
     history = History([Event(9, "added", "a"), Event(5, "duplicated", "a")], duplicated=[Job("a")])
     seen = sight(queues=queue(CALM, history=history), clients=[BUSY])
     assert (ids(seen), "1 of the last 2 adds were ignored" in notes(seen)[0]) == ([], True)
 
 
 @pytest.mark.parametrize(("noscript", "names"), [(0, ["scripts.failing"]), (9, [])])
-def test_scripts_that_are_only_loaded_again_do_not_fail(noscript, names):
+def test_script_reloads_are_not_failures(noscript, names):
     live = risen(
         cmdstat_evalsha="calls=9,failed_calls=9",
         errorstat_WRONGTYPE="count=9",
@@ -237,7 +237,7 @@ def test_a_flush_only_matters_where_there_are_queues():
     ]
 
 
-def test_a_worker_that_is_far_older_than_the_others_is_pointed_out():
+def test_notes_worker_much_older_than_the_others():
     seen = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
     assert "its worker at 10.0.0.7:4000 has been connected for 83 min" in notes(seen)[0]
 
@@ -255,7 +255,7 @@ def test_jobs_in_groups_are_a_note_while_some_are_active():
     assert ids(sight(queues=maxed, clients=[WORKER], check=check)) == ["groups.idle"]
 
 
-def test_a_sample_is_called_one():
+def test_partial_key_check_is_noted():
     check = KeyCheck(gaps=["only 20,000 of 90,000 keys were checked"])
     (note,) = notes(sight(queues=queue(CALM), clients=[BUSY], check=check))
     assert "only 20,000 of 90,000 keys" in note
@@ -288,7 +288,7 @@ PRODUCER = client(NAME, command="evalsha")
         (IDLE, [], "workers.idle"),
     ],
 )
-def test_a_name_alone_does_not_make_a_worker_of_bull(sample, others, name):
+def test_connection_name_alone_is_not_a_bull_worker(sample, others, name):
     assert name in ids(sight(queues=queue(sample), clients=[PRODUCER, *others]))
 
 
@@ -296,7 +296,7 @@ def test_a_name_alone_does_not_make_a_worker_of_bull(sample, others, name):
     ("ages", "is_noted"),
     [((5000, 30), True), ((5000, 4900, 30, 9), True), ((5000, 4900, 9), False)],
 )
-def test_leftover_workers_are_told_by_the_connections_that_fetch(ages, is_noted):
+def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
     workers = [replace(WORKER, age=age) for age in ages]
     seen = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
     assert any("leftover" in note for note in notes(seen)) == is_noted
@@ -322,7 +322,7 @@ def test_an_option_without_effect_is_a_note(job, option, words):
 
 
 @pytest.mark.parametrize(("stalls", "started"), [(1, 5), (0, 5000)])
-def test_a_lock_error_that_is_old_or_from_a_stall_is_not_blamed_on_the_processor(stalls, started):
+def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, started):
     job = Job("1", started=started, stalls=stalls, error="Missing lock for job 1 finished")
     assert ids(sight(queues=queue(CALM, history=History(completed=[job])), clients=[BUSY])) == []
 
@@ -338,7 +338,7 @@ def test_completed_jobs_show_who_lacks_a_handler(name, words):
 
 
 @pytest.mark.parametrize(("job", "is_cause"), [("repeat:tick:1", True), ("7", False)])
-def test_a_scheduler_that_deduplication_stopped(job, is_cause):
+def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
     merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
     told = only(sight(queues=merged, clients=[BUSY], check=check))
@@ -357,7 +357,7 @@ def test_a_worker_that_was_restarted_at_once_may_have_crashed():
     assert "workers crash" in told.why
 
 
-def test_a_key_of_the_wrong_type_goes_before_the_workers_that_it_stopped():
+def test_wrong_key_type_ranks_above_the_workers_it_stopped():
     check = KeyCheck([Problem(Kind.KEY_TYPE, MAILS, 1, ("stalled",))])
     cause, symptom = found(sight(queues=queue(IDLE), check=check))
     assert (cause.id, symptom.do.startswith("first do as keys.type")) == ("keys.type", True)
@@ -367,19 +367,19 @@ def test_a_key_of_the_wrong_type_goes_before_the_workers_that_it_stopped():
     ("address", "age", "count"),
     [("10.0.0.7:1", 30, 1), ("10.0.0.7:1", 59, 0), ("10.0.0.8:1", 30, 0)],
 )
-def test_a_second_worker_that_a_host_started_later_is_a_note(address, age, count):
+def test_later_second_worker_on_a_host_is_a_note(address, age, count):
     pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
     seen = sight(queues=queue(CALM), clients=pair)
     assert (ids(seen), sum("two workers" in note for note in notes(seen))) == ([], count)
 
 
 @pytest.mark.parametrize(("address", "names"), [("10.0.0.7:1", []), ("b:1", ["clients.contract"])])
-def test_a_worker_of_bull_may_have_its_name_on_another_connection(address, names):
+def test_bull_worker_may_be_named_on_another_connection(address, names):
     fetching = client(address=address, command="brpoplpush", flags="b")
     served = queue(replace(CALM, has_settings=False, counts={"active": 1}))
     assert ids(sight(queues=served, clients=[PRODUCER, fetching])) == names
 
 
-def test_at_full_memory_a_name_is_all_that_a_worker_can_show():
+def test_named_bull_connection_counts_as_a_worker_at_full_memory():
     full = healthy.INFO | {"used_memory": "2000000", "maxmemory": "1000000"}
     assert "workers.refused" in ids(sight(queues=queue(OF_BULL), clients=[PRODUCER], after=full))
