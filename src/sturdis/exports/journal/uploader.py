@@ -115,9 +115,9 @@ class Uploader:
                 break
             except SturdisError as error:
                 if not self.is_failing:
+                    self.is_failing = True  # first, so that the metrics agree with the notice
                     self._notify(notices.Interrupted(error.what, error.why))
                 with self._changed:
-                    self.is_failing = True
                     self._changed.notify_all()
                     if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
                         return False
