@@ -83,7 +83,7 @@ def test_every_exit_status_is_documented():
 
 def test_every_check_is_documented():
     table = text("docs/checks.md").partition("\n## ")[0]
-    rows = re.findall(r"(?m)^\| `([a-z.]+)` \| (.*) \|$", table)
+    rows = re.findall(r"(?m)^\| `([a-z._]+)` \| (.*) \|$", table)
     assert rows == [(check.id, check.promise) for check in checks.CHECKS]
 
 

@@ -64,7 +64,7 @@ class TestJobsThatSaySturdisDoctor:
     def test_doctor(self, url, form):
         printed = run("doctor", url, *form)
         assert_only_advice_is_typed(printed)
-        assert re.search(rf"{IN_PROJECT} queues [^\n]*'{TEXT}'", printed)
+        assert re.search(rf"{IN_PROJECT} queues [^\n]*'bull:{TEXT}'", printed)
 
     def test_doctor_of_a_log(self, form, tmp_path):
         # A line of a log is never quoted, but the name of its file is.
@@ -97,7 +97,7 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
             printed = ""
             for line in watcher.stdout:
                 printed += line
-                if f"'{TEXT}'" in line:
+                if f"'bull:{TEXT}' --signature" in line:
                     break
             address = re.search(r"the page is at (\S+),", printed)[1]
             with urllib.request.urlopen(address) as answer:

@@ -114,18 +114,20 @@ def test_rejects_server_that_cannot_read_the_data(tmp_path):
 
 @pytest.mark.tier("embedded")
 def test_journal_stops_an_abandoned_rig(tmp_path):
-    journal = Journal(tmp_path)
-    rig = Rig(EMBEDDED, tmp_path / "rig", journal)
+    run = tmp_path / "run"
+    run.mkdir()
+    journal = Journal(run)
+    rig = Rig(EMBEDDED, run / "rig", journal)
     rig.start()
     noted = undo.still_open(journal.path.read_bytes())
     assert [one.step.pid for one in noted if isinstance(one.step, undo.EndProcess)] == [rig.pid]
-    assert not drill_journal.left_behind(tmp_path.parent)  # somebody holds it
+    assert not drill_journal.left_behind(tmp_path)  # somebody holds it
     journal.close()
     with pytest.raises(TargetError):
         rig.call("PING")
     rig.__exit__()
     assert not drill_journal.started(rig.pid)
-    assert not drill_journal.left_behind(tmp_path.parent)
+    assert not drill_journal.left_behind(tmp_path)
 
 
 @pytest.mark.tier("embedded")
