@@ -1,1 +1,1 @@
-"""`render`: the tree that a GitOps repository holds."""
+"""`render`: writes a Kustomize tree, a Helm chart or a Compose file."""

@@ -1,4 +1,4 @@
-"""A sturdis.yaml to a Helm chart, for a release of its own or as a dependency.
+"""Renders a sturdis.yaml as a Helm chart, for a release of its own or as a dependency.
 
 Without values, the chart installs the rendered objects of an environment as they are. With values,
 it fills in a template that is derived from the same code: docs/decisions/kubernetes.md#helm-chart.
@@ -35,7 +35,7 @@ BASE = "base"
 """The only environment of a spec that defines none."""
 
 SERIES = "1.0.0"
-"""Version of every chart; what follows the + changes with the content."""
+"""Base version of every chart. A digest of the content is appended as build metadata."""
 
 TEMPLATE = """\
 {{- /* Written by sturdis render --helm from the spec; edit the spec, not this file. */ -}}
@@ -64,7 +64,8 @@ ELSEWHERE = (
     "release's, {{ .Release.Namespace }}. All environments share it; for another, render a "
     "spec with that namespace into another folder."
 )
-"""No error, since an application in another namespace may have the chart as a dependency."""
+"""Warning for a release in another namespace than the spec's. It is no error, since an
+application's chart may have this one as a dependency."""
 
 NOTES = """\
 Clients reach it at %(address)s
@@ -100,36 +101,36 @@ CONSTANTS = {
     ),
     "record": RECORD,
 }
-"""What the helpers share with `render` and with the spec's rules."""
+"""Constants of `render` and of the spec's rules that the chart's templates also need."""
 
 
 def chart(file: SpecFile) -> Tree:
     """Return the files of the chart, in the order of their paths."""
     spec = file.base.spec
-    deployments = {name: one.spec for name, one in file.environments.items()} or {BASE: spec}
-    found = {f"environments/{name}.yaml": _objects(one) for name, one in deployments.items()}
-    found |= _templates(file, deployments)
-    found["values.schema.json"] = _json(values.schema())
-    digest = _digest("".join(found.values()))
-    found["Chart.yaml"] = yamltext.document(_about(spec, digest), NOTE)
-    found["values.yaml"] = _values(
+    deployments = {name: item.spec for name, item in file.environments.items()} or {BASE: spec}
+    files = {f"environments/{name}.yaml": _objects(item) for name, item in deployments.items()}
+    files |= _templates(file, deployments)
+    files["values.schema.json"] = _json(values.schema())
+    digest = _digest("".join(files.values()))
+    files["Chart.yaml"] = yamltext.document(_chart_metadata(spec, digest), NOTE)
+    files["values.yaml"] = _values(
         spec.gitops.environment if file.environments else BASE, deployments
     )
-    found["templates/objects.yaml"] = TEMPLATE % {
+    files["templates/objects.yaml"] = TEMPLATE % {
         "environments": ", ".join(deployments),
         "elsewhere": ELSEWHERE,
     }
-    found["templates/NOTES.txt"] = NOTES % {
+    files["templates/NOTES.txt"] = NOTES % {
         "address": f"{objects.client_host(spec)}:{REDIS_PORT}",
         "name": spec.name,
         "namespace": spec.namespace,
         "elsewhere": ELSEWHERE,
     }
-    return {f"{CHARTS}/{spec.name}/{path}": text for path, text in sorted(found.items())}
+    return {f"{CHARTS}/{spec.name}/{path}": text for path, text in sorted(files.items())}
 
 
 def sums_path(file: SpecFile) -> str:
-    """Return the path, in the tree, of the chart's file of sums."""
+    """Return the path of the chart's checksum file, relative to the output folder."""
     return f"{CHARTS}/{file.base.spec.name}/{SUMS}"
 
 
@@ -141,25 +142,25 @@ def _templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str
     """
     helpers = {name: _helper(name) for name in HELPERS}
     prefix = f"sturdis.{_digest(''.join(helpers.values()))}"
-    found = {
+    files = {
         f"templates/_{name}": text.replace('"sturdis.', f'"{prefix}.')
         for name, text in helpers.items()
     }
-    shared: dict[str, str] = {}
+    template_names: dict[str, str] = {}
     environments = {}
     for name, spec in deployments.items():
         shape = repr(skeleton.marked(spec))
-        if shape not in shared:
+        if shape not in template_names:
             text = skeleton.template(spec)
-            shared[shape] = f"sturdis.{_digest(text)}"
-            found[f"templates/_objects-{name}.tpl"] = (
-                f'{{{{- /* {NOTE} */ -}}}}\n{{{{- define "{shared[shape]}" }}}}\n{text}\n'
+            template_names[shape] = f"sturdis.{_digest(text)}"
+            files[f"templates/_objects-{name}.tpl"] = (
+                f'{{{{- /* {NOTE} */ -}}}}\n{{{{- define "{template_names[shape]}" }}}}\n{text}\n'
                 "{{- end }}\n"
             )
         options = f" --env {name}" if file.environments else ""
-        environments[name] = _deployment(file.base.spec, spec, options, shared[shape])
+        environments[name] = _deployment(file.base.spec, spec, options, template_names[shape])
     data = {"format": formats.FIRST, "helpers": prefix, "constants": CONSTANTS}
-    return found | {
+    return files | {
         "deployments.yaml": yamltext.document(data | {"environments": environments}, NOTE)
     }
 
@@ -169,7 +170,7 @@ def _helper(name: str) -> str:
 
 
 def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str, Any]:
-    """Return what the helpers know of an environment; `options` select it in a command."""
+    """Return an environment's entry in deployments.yaml; `options` is its `--env` for advice."""
     return {
         "name": spec.name,
         "namespace": spec.namespace,
@@ -227,7 +228,7 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
-def _about(spec: Spec, digest: str) -> dict[str, str]:
+def _chart_metadata(spec: Spec, digest: str) -> dict[str, str]:
     return {
         "apiVersion": "v2",
         "name": spec.name,

@@ -1,4 +1,4 @@
-"""A spec to a Compose file, whose services are made from the containers of the Kubernetes objects.
+"""Renders a spec as a Compose file, whose services are derived from the Kubernetes containers.
 
 The file is self-contained: configuration and scripts are inline `configs`, and passwords are
 variables. Compose copies such configs into a container, so its root cannot be read-only.
@@ -40,11 +40,11 @@ PASSWORDS = {
     metadata.STURDIS_KEY: "REDIS_STURDIS_PASSWORD",
     metadata.PREVIOUS_KEY: "REDIS_PREVIOUS_PASSWORD",
 }
-"""Key of the Secret to the variable of .env that takes its place."""
+"""Maps each key of the password Secret to the variable in .env that replaces it."""
 
 INSTALLATION = "REDIS_INSTALLATION"
-"""Variable that tells hosts apart, as the certificate authority does clusters: a copy of the file
-on a laptop must not write into the archive of production."""
+"""Variable that identifies the host to the archive, as the CA certificate identifies a cluster. It
+keeps a copy of the file on a laptop from writing into the production archive."""
 
 ARCHIVE_KEY = "STURDIS_KEY"
 """Variable of .env that takes the place of the Secret of `archive.keySecret`."""
@@ -74,7 +74,7 @@ ADVICE = {
         "give it a value in .env, then docker compose up --detach"
     ),
 }
-"""Advice of the scripts for a cluster, to that for Compose."""
+"""Maps the Kubernetes advice in the scripts' error messages to its Compose equivalent."""
 
 Service = dict[str, Any]
 
@@ -123,7 +123,7 @@ def text(spec: Spec, environment: str | None = None) -> str:
 
 
 def warnings(spec: Spec) -> Iterator[str]:
-    """Yield who can reach a server without a password, and what the file leaves out."""
+    """Yield warnings of a missing password, a too old image, and settings that Compose lacks."""
     if spec.access.password_secret is None:
         yield (
             f"{spec.name} has no password, so its port is published on {LOOPBACK} only; "
@@ -148,13 +148,13 @@ def shadowing_warning(name: str) -> str:
 
 
 def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str) -> RenderPlan:
-    """Return the plan with what it does to the services of the existing file."""
+    """Add problems and warnings to the plan by comparing the spec with the existing file."""
     try:
         services = yaml.load(existing, Loader=LOADER)["services"]  # noqa: S506  a safe loader, in C
-        roles = {_role(one): one for one in services.values()}
+        roles = {_role(service): service for service in services.values()}
         name, image = roles["server"]["container_name"], str(roles["server"]["image"])
     except earlier.UNREADABLE:
-        return plan  # missing, or edited by hand, which the plan says
+        return plan  # missing, or edited by hand, which the plan already reports
     problems = []
     if environment is None and (recorded := ENVIRONMENT.match(existing)):
         problems.append(
@@ -236,7 +236,7 @@ def _reassigned(script: str, **values: str) -> str:
 
 
 def _escaped(text: str) -> str:
-    """Return text in which Compose finds no variable."""
+    """Escape `$`, so that Compose does not interpolate the text."""
     return text.replace("$", "$$")
 
 
@@ -245,10 +245,10 @@ def _required(variable: str) -> str:
 
 
 def _service(spec: Spec, container: Manifest, role: str, user: int = workload.USER) -> Service:
-    """Return what every service takes over from its container."""
+    """Return the fields that all services share, derived from a Kubernetes container."""
     limits = container["resources"]["limits"]
     memory = units.parse_bytes(limits["memory"])
-    environment = {one["name"]: _variable(one) for one in container.get("env", ())}
+    environment = {variable["name"]: _variable(variable) for variable in container.get("env", ())}
     return {
         "image": container["image"],
         "restart": "unless-stopped",
@@ -277,7 +277,7 @@ def _config_name(spec: Spec, file: str) -> str:
 
 
 def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
-    """Return a service with files, and with their digest: `up` replaces it when that changes."""
+    """Mount files into a service. Their digest is a label, so a change recreates the container."""
     if not files:
         return service
     digest = {workload.CONFIG_DIGEST: workload.config_digest({"data": files})}
@@ -394,7 +394,7 @@ def _engine_name(spec: Spec) -> str:
 
 
 def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
-    """Return the service for `docker compose run`, and the one that lends it the server program.
+    """Return the service for `docker compose run`, and one that copies the server binary for it.
 
     A restore loads the data into a scratch server. That takes the deployment's own release, and
     more memory than the archiver has. Their profile keeps both out of `up`.

@@ -1,6 +1,6 @@
 """Reads what an earlier `render` wrote, as a Kustomize tree or as a chart.
 
-A file that was edited beyond recognition says nothing here; the plan reports the edit.
+A file that cannot be parsed is treated as missing here; the plan reports it as edited.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ UNREADABLE = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError
 
 
 def stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
-    """Return the StatefulSet of an environment; None: the files do not say."""
+    """Return an environment's StatefulSet from the existing files; None if it cannot be read."""
     root = f"{tree.APPS}/{name}"
     overlay = f"{root}/overlays/{environment}"
     if environment != chart.BASE and f"{overlay}/{tree.KUSTOMIZATION}" not in found:
@@ -33,7 +33,10 @@ def of_chart(name: str, environment: str, found: Mapping[str, str]) -> dict[str,
     """Return the first object of each kind in an environment of the chart."""
     text = found.get(f"{tree.CHARTS}/{name}/environments/{environment}.yaml", "")
     try:
-        return {one["kind"]: one for one in reversed([*yaml.load_all(text, Loader=tree.LOADER)])}
+        return {
+            manifest["kind"]: manifest
+            for manifest in reversed([*yaml.load_all(text, Loader=tree.LOADER)])
+        }
     except UNREADABLE:
         return {}
 
@@ -54,15 +57,15 @@ def _load(text: str) -> Any:
 
 
 def _patch(manifest: Manifest, operation: Manifest) -> None:
-    """Apply one operation of a JSON patch, of those that an overlay has."""
+    """Apply one JSON patch operation in place; supports only those that our overlays use."""
     *parents, last = (
         part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]
     )
-    place: Any = manifest
+    parent: Any = manifest
     for part in parents:
-        place = place[int(part) if isinstance(place, list) else part]
-    key = int(last) if isinstance(place, list) else last
+        parent = parent[int(part) if isinstance(parent, list) else part]
+    key = int(last) if isinstance(parent, list) else last
     if operation["op"] == "remove":
-        del place[key]
+        del parent[key]
     else:
-        place[key] = operation["value"]
+        parent[key] = operation["value"]

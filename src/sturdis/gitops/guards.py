@@ -26,7 +26,7 @@ class _Server(Struct, frozen=True):
     """The parts of a StatefulSet on which its data depend."""
 
     place: str
-    """NAMESPACE/NAME."""
+    """The StatefulSet as NAMESPACE/NAME."""
     claim: str
     """The claim of the first pod."""
     creates_claim: bool
@@ -39,10 +39,10 @@ class _Server(Struct, frozen=True):
 def checked(
     plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.Tree
 ) -> RenderPlan:
-    """Return the plan with what it does to each environment of the existing files."""
+    """Add problems and warnings to the plan by comparing each environment with its old files."""
     name, is_chart = file.base.spec.name, plan.sums_path == chart.sums_path(file)
     deployments = dict(file.environments) or {chart.BASE: file.base}
-    pairs = [(one, one) for one in deployments]
+    pairs = [(environment, environment) for environment in deployments]
     old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
     if old and new and old != new:
         pairs.append((old, new))
@@ -63,7 +63,7 @@ def checked(
 
 
 def with_images_judged(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
-    """Return the plan with the problem or the note of a changed image."""
+    """Add a problem if the new image cannot read the old one's data, or a note if it is risky."""
     move = servers.judge(old, new)
     if move.verdict is MoveVerdict.FORBIDDEN:
         return replace(plan, problems=(*plan.problems, f"{prefix}{move.why}"))
@@ -75,8 +75,8 @@ def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderP
 
     Args:
         plan: The plan.
-        origin: The path of the spec, as the file of sums records it.
-        others: The folder of each deployment beside the new one, to the text of its sums.
+        origin: The path of the spec, as the checksum file records it.
+        others: The checksum file's text of each sibling deployment, by its folder.
     """
     for folder, sums in others.items():
         if origin and tree.origin_of(sums) == origin:

@@ -64,7 +64,7 @@ def render(
     Args:
         folder: The root of the tree, which need not exist yet.
         spec_file: The spec; None: sturdis.yaml in this folder, else the defaults.
-        environment: What the Application deploys; None: as in the spec.
+        environment: The environment that the Application deploys; None: as in the spec.
         agree: Called before an edited file is overwritten, or a server is replaced by one that
             would not get its data; may raise to stop. None: nothing is written.
         helm: Whether to render a Helm chart instead.
@@ -93,16 +93,18 @@ def render(
 def _plan(
     folder: Path, file: SpecFile, rendered: tree.Tree, sums_path: str, commands: Commands
 ) -> RenderPlan:
-    found, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
-    plan = tree.plan(str(folder), rendered, sums_path, found, origin)
+    existing, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
+    plan = tree.plan(str(folder), rendered, sums_path, existing, origin)
     # A chart may succeed a Kustomize tree in the same folder.
     narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
-    changed = topology.warnings(file, found, commands) if plan.changes else ()
-    too_old = guards.too_old(*(one.spec for one in (file.base, *file.environments.values())))
+    changed = topology.warnings(file, existing, commands) if plan.changes else ()
+    too_old = guards.too_old(
+        *(deployment.spec for deployment in (file.base, *file.environments.values()))
+    )
     plan = replace(plan, warnings=(*access_warnings(file.base.spec), *too_old, *narrowed, *changed))
-    if sums_path not in found:
+    if sums_path not in existing:
         plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
-    return guards.checked(plan, file, found, rendered) if plan.changes else plan
+    return guards.checked(plan, file, existing, rendered) if plan.changes else plan
 
 
 def _origin(file: SpecFile, folder: Path) -> str:
@@ -120,13 +122,13 @@ def _origin(file: SpecFile, folder: Path) -> str:
 
 
 def _neighbours(folder: Path, sums_path: str) -> dict[str, str]:
-    """Return the folder of each other tree or chart, to the text of its file of sums."""
-    found = {}
-    for place in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.SUMS}")):
+    """Return the checksum file's text of each sibling tree or chart, by its folder."""
+    checksums = {}
+    for path in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.SUMS}")):
         with suppress(OutputError):  # another deployment's fault must not stop this one
-            for text in _read(folder, [place.relative_to(folder).as_posix()]).values():
-                found[place.parent.relative_to(folder).as_posix()] = text
-    return found
+            for text in _read(folder, [path.relative_to(folder).as_posix()]).values():
+                checksums[path.parent.relative_to(folder).as_posix()] = text
+    return checksums
 
 
 def render_compose(
@@ -146,13 +148,13 @@ def render_compose(
         FormatError: `format.newer`.
     """
     rendered = {tree.COMPOSE: compose.text(spec, environment)}
-    found = _existing(folder, rendered, compose.SUMS)
+    existing = _existing(folder, rendered, compose.SUMS)
     others = [name for name in compose.SHADOWED if os.path.lexists(folder / name)]
     plan = replace(
-        tree.plan(str(folder), rendered, compose.SUMS, found),
+        tree.plan(str(folder), rendered, compose.SUMS, existing),
         warnings=(*compose.warnings(spec), *map(compose.shadowing_warning, others)),
     )
-    plan = compose.checked(plan, spec, environment, found.get(tree.COMPOSE, ""))
+    plan = compose.checked(plan, spec, environment, existing.get(tree.COMPOSE, ""))
     if agree is not None:
         _carry_out(plan, folder, agree)
     return plan
@@ -175,41 +177,41 @@ def _carry_out(plan: RenderPlan, folder: Path, agree: Callable[[RenderPlan], Non
 
 def _read(root: Path, paths: Iterable[str]) -> dict[str, str]:
     """Return the text of each existing file."""
-    found = {}
+    texts = {}
     for path in paths:
-        place = root / path
-        _refuse_links(root, place)
+        file = root / path
+        _refuse_links(root, file)
         try:
-            found[path] = place.read_bytes().decode(errors="surrogateescape")
+            texts[path] = file.read_bytes().decode(errors="surrogateescape")
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
-            raise _refused(place, "read", error) from error
-    return found
+            raise _refused(file, "read", error) from error
+    return texts
 
 
 def _write(root: Path, change: FileChange) -> None:
     """Write or remove one file as planned, atomically."""
-    place = root / change.path
+    file = root / change.path
     try:
         if change.new is None:
-            place.unlink(missing_ok=True)
+            file.unlink(missing_ok=True)
             with suppress(OSError):  # not empty
-                place.parent.rmdir()
+                file.parent.rmdir()
             return
-        place.parent.mkdir(parents=True, exist_ok=True)
+        file.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise _refused(place, "written", error) from error
-    files.write_whole(str(place), change.new)
+        raise _refused(file, "written", error) from error
+    files.write_whole(str(file), change.new)
 
 
-def _refuse_links(root: Path, place: Path) -> None:
-    """Refuse to go through links in the tree: whoever sent a branch chose where they lead.
+def _refuse_links(root: Path, file: Path) -> None:
+    """Refuse symlinks in the tree: an untrusted branch could point them at any file.
 
     Raises:
         OutputError: `output.file`.
     """
-    for part in (place, *place.parents):
+    for part in (file, *file.parents):
         if part == root:
             return
         if os.path.islink(part):  # noqa: PTH114  a Path raises for a name that is too long
@@ -222,10 +224,10 @@ def _refuse_links(root: Path, place: Path) -> None:
             )
 
 
-def _refused(place: Path, what: str, error: OSError) -> OutputError:
+def _refused(file: Path, action: str, error: OSError) -> OutputError:
     return OutputError(
         "output.file",
-        f"the file {str(place)!r} could not be {what}",
+        f"the file {str(file)!r} could not be {action}",
         why=error.strerror or str(error),
         do="fix that, or name another folder with -o DIR",
     )
@@ -239,13 +241,13 @@ def _deploying(file: SpecFile, environment: str) -> SpecFile:
 
 
 def _source(file: SpecFile, folder: Path) -> Source | None:
-    """Return where Argo CD finds the tree; None: it does not deploy it."""
+    """Return the repository and folder for the Argo CD Application; None if none is wanted."""
     if not file.base.spec.gitops.application:
         return None
     from sturdis.gitops.work_tree import work_tree_around
 
-    found = work_tree_around(folder)
-    address = file.base.spec.gitops.repo_url or (found.origin() if found else None)
+    work_tree = work_tree_around(folder)
+    address = file.base.spec.gitops.repo_url or (work_tree.origin() if work_tree else None)
     if address is None:
         raise SpecError(
             "spec.no_repository",
@@ -255,4 +257,4 @@ def _source(file: SpecFile, folder: Path) -> Source | None:
             do="add gitops: {repoURL: ADDRESS} to the spec, or git remote add origin ADDRESS; "
             "without Argo CD, gitops: {application: false}",
         )
-    return Source(address, found.folder if found else "")
+    return Source(address, work_tree.folder if work_tree else "")

@@ -1,4 +1,4 @@
-"""What must happen before a rendered change of `topology` is pushed: docs/move-or-scale.md."""
+"""Warns of the steps needed before a change of `topology` is pushed: docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Mapping
 
@@ -26,11 +26,11 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
             continue
         chosen = ("--env", name) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *chosen)
-        for warning in _of_one(spec, before[1], prepare):
+        for warning in _deployment_warnings(spec, before[1], prepare):
             yield f"{name}: {warning}"
 
 
-def _of_one(spec: Spec, secret_before: str | None, prepare: str) -> Iterator[str]:
+def _deployment_warnings(spec: Spec, secret_before: str | None, prepare: str) -> Iterator[str]:
     first, secret = metadata.pod_name(spec), spec.access.password_secret
     if metadata.is_replicated(spec):
         yield (
@@ -56,11 +56,11 @@ def _of_one(spec: Spec, secret_before: str | None, prepare: str) -> Iterator[str
 
 
 def _rendered_before(
-    name: str, environment: str, found: Mapping[str, str]
+    name: str, environment: str, existing: Mapping[str, str]
 ) -> tuple[bool, str | None] | None:
-    """Return whether an environment had sentinels, and its Secret; None: the files do not say."""
-    before = earlier.stateful_set(name, environment, found)
+    """Return whether an environment had sentinels, and its Secret; None if that is unreadable."""
+    before = earlier.stateful_set(name, environment, existing)
     try:
         return (hand_over.has_sentinels(before), hand_over.secret_of(before)) if before else None
     except (*earlier.UNREADABLE, StopIteration):
-        return None  # edited by hand, which the plan says
+        return None  # edited by hand, which the plan already reports

@@ -1,7 +1,7 @@
-"""A sturdis.yaml to the tree that a GitOps repository holds: Kustomize base, overlays, Application.
+"""Renders a sturdis.yaml as a GitOps tree: Kustomize base, overlays and Argo CD Application.
 
-Each overlay is what its environment differs by from the base, found by comparing the two
-deployments whole: `kubectl kustomize` of it gives the environment's objects and nothing else.
+Each overlay is computed as the difference between the objects of its environment and those of
+the base, so `kubectl kustomize` of it gives exactly the environment's objects.
 """
 
 import hashlib
@@ -31,26 +31,26 @@ CHARTS = "charts"
 COMPOSE = "compose.yaml"
 
 SHARED = f"{APPS}/storage/"
-"""Files that belong to the cluster rather than to one deployment."""
+"""Folder for objects that all deployments share, such as the StorageClass."""
 
 NOTE = "Written by sturdis render from the spec; edit the spec, not this file."
 
 KUSTOMIZATION = "kustomization.yaml"
 
 SUMS = "rendered.sha256"
-"""Names every rendered file with its SHA-256, as sha256sum writes it: edits are found by it."""
+"""Name of the checksum file, in the format of sha256sum. It reveals edits by hand."""
 
 FORMAT_LINE = f"# format: {formats.FIRST}\n"
-"""First line of the file of sums, with the format version of the whole tree. To sha256sum it is a
+"""First line of the checksum file, with the format version of the whole tree. To sha256sum it is a
 comment."""
 
 ORIGIN = re.compile(r"(?m)^# spec: (.*)\n")
-"""Comment in the file of sums with the spec's path, which tells a rename from a second spec."""
+"""Comment in the checksum file with the spec's path, which tells a rename from a second spec."""
 
 POLICY = "networkpolicy.yaml"
 
 Tree = Mapping[str, str]
-"""Path in the tree to a file's text."""
+"""Maps each relative path to the file's text."""
 
 
 def tree(file: SpecFile, source: Source | None) -> Tree:
@@ -64,41 +64,41 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
     deployments = (file.base, *file.environments.values())
     base = objects.deployment(file.base.spec)
     compact = metadata.is_plain(file.base.spec)
-    found = {f"base/{path}": text for path, text in _base(base, compact=compact)}
+    own_files = {f"base/{path}": text for path, text in _base(base, compact=compact)}
     for environment, deployment in file.environments.items():
         wanted = objects.deployment(deployment.spec)
         for path, text in _overlay(base, wanted):
-            found[f"overlays/{environment}/{path}"] = text
-    below = {f"{APPS}/{name}/{path}": text for path, text in found.items()}
+            own_files[f"overlays/{environment}/{path}"] = text
+    files = {f"{APPS}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
-        below[f"{APPS}/{name}.yaml"] = _write(_application(file, source))
+        files[f"{APPS}/{name}.yaml"] = _write(_application(file, source))
     if any(specs.storage_class(item.spec) == objects.NAME for item in deployments):
-        below[f"{SHARED}{objects.NAME}.yaml"] = _write(objects.storage_class())
-    return dict(sorted(below.items()))
+        files[f"{SHARED}{objects.NAME}.yaml"] = _write(objects.storage_class())
+    return dict(sorted(files.items()))
 
 
 def sums_path(file: SpecFile) -> str:
-    """Return the path, in the tree, of the file of sums."""
+    """Return the path, in the tree, of the checksum file."""
     return f"{APPS}/{file.base.spec.name}/{SUMS}"
 
 
 def sums_text(rendered: Tree) -> str:
-    """Return the text of the file of sums; its paths are those of the tree.
+    """Return the text of the checksum file; its paths are those of the tree.
 
-    What other deployments share is left out: none of them removes it.
+    Shared files are left out, so that no deployment removes them.
     """
     own = {path: text for path, text in rendered.items() if not path.startswith(SHARED)}
     return FORMAT_LINE + "".join(f"{file_digest(text)}  {path}\n" for path, text in own.items())
 
 
 def format_version(sums: str) -> int:
-    """Return the format version of a tree, from the text of its file of sums."""
+    """Return the format version of a tree, from the text of its checksum file."""
     match = re.search(r"(?m)^# format: ([0-9]{1,18})", sums)
     return int(match[1]) if match else formats.FIRST
 
 
 def origin_of(sums: str) -> str:
-    """Return the path of the spec from the text of a file of sums; empty: it is not recorded."""
+    """Return the path of the spec from the text of a checksum file; empty: it is not recorded."""
     match = ORIGIN.search(sums)
     return match[1] if match else ""
 
@@ -109,7 +109,7 @@ def file_digest(text: str) -> str:
 
 
 def read_sums(text: str) -> dict[str, str]:
-    """Return path to SHA-256 from a file of sums; lines of another form are skipped."""
+    """Return path to SHA-256 from a checksum file; lines of another form are skipped."""
     lines = (line.partition("  ") for line in text.splitlines())
     return {path: digest for digest, _two_blanks, path in lines if path and _stays_below(path)}
 
@@ -145,19 +145,19 @@ def _overlay(
     base: Mapping[str, Manifest], wanted: Mapping[str, Manifest]
 ) -> Iterator[tuple[str, str]]:
     """Yield the files of an overlay: new objects, patches, and its kustomization."""
-    resources, listed = ["../../base"], []
+    resources, patches = ["../../base"], []
     for path, manifest in wanted.items():
         if path not in base:
             resources.append(path)
             yield path, _write(manifest)
         elif operations := manifests.patch(base[path], manifest):
             patch_path = path.replace(".yaml", ".patch.yaml")
-            listed.append({"path": patch_path, "target": _target(manifest)})
+            patches.append({"path": patch_path, "target": _target(manifest)})
             yield patch_path, _write(operations)
     for path, manifest in base.items():
         if path not in wanted:
-            listed.append({"patch": yamltext.document(_deletion(manifest))})
-    yield KUSTOMIZATION, _kustomization(resources=resources, patches=listed)
+            patches.append({"patch": yamltext.document(_deletion(manifest))})
+    yield KUSTOMIZATION, _kustomization(resources=resources, patches=patches)
 
 
 def _kustomization(**lists: list[Any]) -> str:
@@ -167,14 +167,14 @@ def _kustomization(**lists: list[Any]) -> str:
 
 def _target(manifest: Manifest) -> dict[str, str]:
     kind = manifests.kind_of(manifest)
-    named = {"version": kind.version, "kind": kind.kind, "name": manifest["metadata"]["name"]}
-    return ({"group": kind.group} if kind.group else {}) | named
+    target = {"version": kind.version, "kind": kind.kind, "name": manifest["metadata"]["name"]}
+    return ({"group": kind.group} if kind.group else {}) | target
 
 
 def _deletion(manifest: Manifest) -> Manifest:
     meta = {key: manifest["metadata"][key] for key in ("name", "namespace")}
-    given = {key: manifest[key] for key in ("apiVersion", "kind")}
-    return given | {"metadata": meta, "$patch": "delete"}
+    head = {key: manifest[key] for key in ("apiVersion", "kind")}
+    return head | {"metadata": meta, "$patch": "delete"}
 
 
 def _write(value: Mapping[str, Any] | list[Any]) -> str:
@@ -215,30 +215,30 @@ def images(root: str, tree: Mapping[str, str]) -> dict[str, str]:
 
     A file that is no longer YAML, or not ours, has none.
     """
-    index, base = _of_the_set(tree.get(f"{root}/{BASE}", ""))
+    index, base = _server_container(tree.get(f"{root}/{BASE}", ""))
     if base is None:
         return {}
-    given = {"base": base}
+    by_folder = {"base": base}
     for path in tree:
         if match := OVERLAY.fullmatch(path.removeprefix(f"{root}/")):
             patch = tree.get(f"{root}/overlays/{match['name']}/{PATCH}", "")
-            given[f"overlays/{match['name']}"] = _patched(patch, index) or base
-    return given
+            by_folder[f"overlays/{match['name']}"] = _patched_image(patch, index) or base
+    return by_folder
 
 
-def _of_the_set(text: str) -> tuple[int, str | None]:
-    """Return which container the server is, and its image."""
+def _server_container(text: str) -> tuple[int, str | None]:
+    """Return the index and image of the server's container in a StatefulSet; no image if absent."""
     try:
         containers = _read(text)["spec"]["template"]["spec"]["containers"]
-        for index, one in enumerate(containers):
-            if one["name"] == "redis":
-                return index, str(one["image"])
+        for index, container in enumerate(containers):
+            if container["name"] == "redis":
+                return index, str(container["image"])
     except (KeyError, TypeError, IndexError):
         pass
     return 0, None
 
 
-def _patched(text: str, index: int) -> str | None:
+def _patched_image(text: str, index: int) -> str | None:
     path = f"/spec/template/spec/containers/{index}/image"
     try:
         values = [item["value"] for item in _read(text) or () if item.get("path") == path]
@@ -271,7 +271,9 @@ def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ..
         overlay = f"{root}/overlays/{name}"
         if f"{overlay}/{KUSTOMIZATION}" in found:
             existing.append((deployment.spec, found.get(f"{overlay}/{POLICY}", base)))
-    warnings = (one for spec, text in existing for one in narrowing_warnings(spec, _read(text)))
+    warnings = (
+        warning for spec, text in existing for warning in narrowing_warnings(spec, _read(text))
+    )
     return tuple(dict.fromkeys(warnings))
 
 
@@ -287,7 +289,7 @@ class FileChange(Struct, frozen=True):
     """A file that differs from the rendered one."""
 
     path: str
-    """In the tree."""
+    """Relative to the output folder."""
     change: FileChangeKind
     old: str | None
     new: str | None
@@ -305,9 +307,9 @@ class RenderPlan(Struct, frozen=True):
     problems: tuple[str, ...] = ()
     """Why new servers would not get, or could not read, the data of those they replace."""
     notes: tuple[str, ...] = ()
-    """New servers whose upgrade cannot be reverted, or may fail."""
+    """Notes on image upgrades that cannot be reverted, or may fail."""
     warnings: tuple[str, ...] = ()
-    """What is unsafe about the deployment itself, and who would lose access to it."""
+    """Warnings that need no confirmation, such as a missing password or a narrower policy."""
 
     @property
     def edited(self) -> tuple[str, ...]:
@@ -336,7 +338,7 @@ def plan(
     Args:
         folder: The folder, for display.
         rendered: The rendered files.
-        sums_path: The path of the file of sums.
+        sums_path: The path of the checksum file.
         found: The text of each existing file, of those rendered now and before.
         origin: The path of the spec from the folder, to be recorded.
     """
@@ -350,19 +352,22 @@ def plan(
         if found.get(path) != wanted.get(path)
     ]
     recorded = ORIGIN.sub("", found.get(sums_path, ""))
-    if [one.path for one in changes] == [sums_path] and sums in {recorded, FORMAT_LINE + recorded}:
+    if [change.path for change in changes] == [sums_path] and sums in {
+        recorded,
+        FORMAT_LINE + recorded,
+    }:
         changes = []  # the comments alone do not outdate a tree
     problems, notes = _moves(sums_path, found, wanted)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
 
 
 def _moves(
-    sums_path: str, found: Mapping[str, str], wanted: Mapping[str, str]
+    sums_path: str, existing: Mapping[str, str], wanted: Mapping[str, str]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the problems and the notes of servers that change."""
+    """Return the problems and the notes that changed server images cause."""
     problems: list[str] = []
     notes: list[str] = []
-    for name, move in server_moves(sums_path.rpartition("/")[0], found, wanted):
+    for name, move in server_moves(sums_path.rpartition("/")[0], existing, wanted):
         reasons = problems if move.verdict is MoveVerdict.FORBIDDEN else notes
         reasons += [f"{name}: {move.why}"] if move.why else []
     return tuple(problems), tuple(notes)
@@ -385,7 +390,7 @@ def _change(
 
 
 def difference(plan: RenderPlan) -> Iterator[str]:
-    """Yield the unified diff from what is there to what is rendered, line by line."""
+    """Yield the lines of a unified diff from the existing files to the rendered ones."""
     import difflib
 
     for change in plan.changes:

@@ -12,14 +12,14 @@ SECONDS = 20.0
 """Longest wait for Git, which reads a few files."""
 
 OF_ANOTHER = ("GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE")
-"""Variables of a Git hook, which would point every Git command to the hook's work tree."""
+"""Variables to unset: inside a Git hook they point every command to the hook's work tree."""
 
 NO_WORK_TREE = "not a git repository"
-"""Git's message, in English, that there is none."""
+"""Part of Git's error message, in the C locale, outside a work tree."""
 
 
 class WorkTree(Struct, frozen=True):
-    """A work tree as one folder in it sees it."""
+    """A folder's position in a Git work tree."""
 
     place: Path
     """An existing folder in which to run Git."""
@@ -30,7 +30,7 @@ class WorkTree(Struct, frozen=True):
         """Return the address of the remote `origin`, without user and password of an http address.
 
         Raises:
-            SpecError: `spec.work_tree`: Git does not say.
+            SpecError: `spec.work_tree`: a Git command failed.
         """
         if "origin" not in (_git(self.place, "remote") or "").split():
             return None
@@ -39,43 +39,43 @@ class WorkTree(Struct, frozen=True):
 
 
 def work_tree_around(folder: Path) -> WorkTree | None:
-    """Return that of `folder`, which need not be there yet; None without Git or a work tree.
+    """Return the work tree around `folder`, which need not exist; None without Git or a tree.
 
     Raises:
-        SpecError: `spec.work_tree`: there is one, and Git does not describe it.
+        SpecError: `spec.work_tree`: Git fails in the work tree.
     """
     try:
         folder = folder.resolve()
-        there = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
-        if not any((parent / ".git").exists() for parent in (there, *there.parents)):
+        existing = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
+        if not any((parent / ".git").exists() for parent in (existing, *existing.parents)):
             return None  # Git would answer the same, more slowly
     except (OSError, RuntimeError):  # a loop of links, a name too long: writing there will fail
         return None
-    prefix = _git(there, "rev-parse", "--show-prefix")
+    prefix = _git(existing, "rev-parse", "--show-prefix")
     if prefix is None:
         return None
-    return WorkTree(there, _posix(Path(prefix) / folder.relative_to(there)))
+    return WorkTree(existing, _posix(Path(prefix) / folder.relative_to(existing)))
 
 
-def _git(folder: Path, *words: str) -> str | None:
+def _git(folder: Path, *arguments: str) -> str | None:
     """Return the output of a Git command; None: there is no work tree, or no Git."""
     import subprocess
 
     environ = {key: value for key, value in os.environ.items() if key not in OF_ANOTHER}
     try:
-        ended = subprocess.run(
-            ["git", "-C", folder, *words], env=environ | {"LC_ALL": "C"}, capture_output=True,
+        result = subprocess.run(
+            ["git", "-C", folder, *arguments], env=environ | {"LC_ALL": "C"}, capture_output=True,
             encoding="utf-8", errors="surrogateescape", timeout=SECONDS, check=False,
         )  # fmt: skip
     except FileNotFoundError:
         return None
     except (OSError, subprocess.TimeoutExpired) as error:
         raise _git_failed(folder, str(error)) from error
-    if ended.returncode == 0:
-        return ended.stdout.rstrip("\n")
-    if NO_WORK_TREE in ended.stderr:
+    if result.returncode == 0:
+        return result.stdout.rstrip("\n")
+    if NO_WORK_TREE in result.stderr:
         return None
-    raise _git_failed(folder, ended.stderr.strip().partition("\n")[0])
+    raise _git_failed(folder, result.stderr.strip().partition("\n")[0])
 
 
 def _git_failed(folder: Path, why: str) -> SpecError:

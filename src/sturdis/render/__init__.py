@@ -1,1 +1,1 @@
-"""A spec to the Kubernetes objects, configuration and scripts that carry it."""
+"""Renders a spec as Kubernetes objects, configuration files and scripts."""

@@ -17,23 +17,23 @@ from sturdis.spec import Spec
 COMPONENT = "archive"
 
 USER = 65532
-"""User of the image of Sturdis."""
+"""User id in the Sturdis image."""
 
 CPU, MEMORY, LIMIT = "20m", "96Mi", "256Mi"
 """Requests and memory limit: docs/decisions/archive.md#in-a-cluster."""
 
 CPU_LIMIT = "500m"
-"""Its CPU limit where the server has one, since a quota demands that of every container."""
+"""The archiver's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
 
 PROOF_TIME = "30 3 * * *"
-"""When the archive is proven daily."""
+"""Cron schedule of the proof, a daily test restore of the archive."""
 
 FIRST_PROOF_SECONDS = 30
 """Delay of the first proof, in which a new archiver stores its first snapshot."""
 
 CLUSTER = "/etc/cluster"
-"""Folder in the container with the certificate of the cluster's authority, which every namespace
-has: no other cluster has the same."""
+"""Mount path of the cluster's CA certificate. The archiver identifies the cluster by it, since it
+is unique and present in every namespace."""
 
 STORE_CA = "/etc/store-ca"
 """Folder in the container with the certificate authority of the bucket's server."""
@@ -44,34 +44,34 @@ KEY_FILE = f"{KEY_FOLDER}/key"
 
 
 def selector(spec: Spec) -> dict[str, str]:
-    """Return the labels that select its pod; the server's Services must not."""
+    """Return the labels of the archiver's pod, which the server's Services do not match."""
     name = pod_scripts.archive_name(spec)
     return {"app.kubernetes.io/name": name, metadata.MANAGED_BY: metadata.MANAGER}
 
 
 def objects(spec: Spec, store: str) -> dict[str, Manifest]:
     """Return the objects of the archive by file name, in the order in which they are applied."""
-    found = {
+    by_file = {
         "archive.yaml": _archiver(spec, store),
         "archive-service.yaml": _service(spec),
         "archive-networkpolicy.yaml": _network_policy(spec),
     }
-    return found | ({"archive-proof.yaml": _proof(spec)} if spec.archive.prove else {})
+    return by_file | ({"archive-proof.yaml": _proof(spec)} if spec.archive.prove else {})
 
 
 def _archiver(spec: Spec, store: str) -> Manifest:
     """Return the Deployment. Two archivers would conflict, so the old one stops first."""
     labels = selector(spec) | metadata.client_label(spec) | spec.labels
-    notes = {"annotations": spec.annotations} if spec.annotations else {}
+    annotations = {"annotations": spec.annotations} if spec.annotations else {}
     return {
         "apiVersion": manifests.DEPLOYMENT.api_version,
         "kind": manifests.DEPLOYMENT.kind,
-        "metadata": _meta(spec, workload.scanner_annotations(_broken(spec))),
+        "metadata": _meta(spec, workload.scanner_annotations(_scanner_exceptions(spec))),
         "spec": {
             "replicas": 1,
             "selector": {"matchLabels": selector(spec)},
             "strategy": {"type": "Recreate"},
-            "template": {"metadata": {"labels": labels, **notes}, "spec": _pod(spec, store)},
+            "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec, store)},
         },
     }
 
@@ -170,12 +170,14 @@ def first_proof(cron_job: Manifest) -> Manifest:
 
 
 def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:
-    kept = {volume["name"] for volume in volumes}
+    volume_names = {volume["name"] for volume in volumes}
     container = workload.restore_container(spec)
-    mounts = [mount for mount in container["volumeMounts"] if mount["name"] in kept]
+    mounts = [mount for mount in container["volumeMounts"] if mount["name"] in volume_names]
     # A proof is no member of a Sentinel group, and has no Service links to expand.
-    members = {variable["name"] for variable in replication.variables(spec)}
-    logins = [one for one in container.get("env", ()) if one["name"] not in members]
+    sentinel_variables = {variable["name"] for variable in replication.variables(spec)}
+    logins = [
+        entry for entry in container.get("env", ()) if entry["name"] not in sentinel_variables
+    ]
     address = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
     return container | {
         "name": "proof",
@@ -195,8 +197,8 @@ def _meta(spec: Spec, annotations: dict[str, str] | None = None) -> Manifest:
     return metadata.meta(spec, name, component=COMPONENT, annotations=annotations)
 
 
-def _broken(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the rules of scanners that it breaks on purpose, with the reasons."""
+def _scanner_exceptions(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield the checkov rules that the archiver's pod breaks on purpose, with the reasons."""
     yield "CKV_K8S_8", "It ends by itself when it cannot go on, and is started again."
     yield workload.PULLED_ONCE
     if spec.pod.cpu_limit is None:
@@ -239,7 +241,7 @@ def secret_volumes(spec: Spec) -> list[Manifest]:
 
 
 def secret_mounts(spec: Spec) -> list[Manifest]:
-    """Return where a container has `secret_volumes`."""
+    """Return the volume mounts for `secret_volumes`."""
     folders = {"store-ca": STORE_CA, "key": KEY_FOLDER}
     names = (volume["name"] for volume in secret_volumes(spec))
     return [{"name": name, "mountPath": folders[name], "readOnly": True} for name in names]
@@ -265,15 +267,15 @@ def _pod(spec: Spec, store: str) -> Manifest:
 
 def environment(spec: Spec) -> Manifest:
     """Return the fields of a container that give it the server's login and access to the bucket."""
-    plain = {
+    literals = {
         "AWS_REGION": spec.archive.region,
         "AWS_ENDPOINT_URL": spec.archive.endpoint,
         "AWS_CA_BUNDLE": spec.archive.ca_secret and f"{STORE_CA}/ca.crt",
-        "STURDIS_KEY_FILE": spec.archive.key_secret and KEY_FILE,  # for commands beside it
+        "STURDIS_KEY_FILE": spec.archive.key_secret and KEY_FILE,  # for `kubectl exec`
         "STURDIS_RECIPIENTS": ",".join(spec.archive.recipients),
     }
     variables: list[Manifest] = [
-        {"name": name, "value": value} for name, value in plain.items() if value
+        {"name": name, "value": value} for name, value in literals.items() if value
     ]
     if secret := spec.access.password_secret:
         variables.append(workload.from_secret("REDISCLI_AUTH", secret, metadata.STURDIS_KEY))
@@ -285,21 +287,24 @@ def environment(spec: Spec) -> Manifest:
 
 def _container(spec: Spec, store: str) -> Manifest:
     mounts = [{"name": "cluster", "mountPath": CLUSTER, "readOnly": True}, *secret_mounts(spec)]
-    keys: list[str] = []
+    key_options: list[str] = []
     if spec.archive.key_secret:
         # An older image refuses the option. It would ignore the variable, and archive in the clear.
-        keys += ["--key-file", KEY_FILE]
-        keys += [word for one in spec.archive.recipients for word in ("--recipient", one)]
-    group = ("--sentinel", sentinels(spec)) if metadata.is_replicated(spec) else ()
-    keep = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
+        key_options += ["--key-file", KEY_FILE]
+        key_options += [
+            word for recipient in spec.archive.recipients for word in ("--recipient", recipient)
+        ]
+    sentinel_option = ("--sentinel", sentinels(spec)) if metadata.is_replicated(spec) else ()
+    keep_option = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
     max_loss = specs.max_loss(spec)
-    bound = () if max_loss is None else ("--max-loss", str(max_loss))
+    loss_option = () if max_loss is None else ("--max-loss", str(max_loss))
     return {
         "name": COMPONENT,
         "image": spec.tools.image,
         "args": [
             "archive", "run", "--serve", str(workload.ARCHIVE_PORT),
-            "--cluster-ca", f"{CLUSTER}/ca.crt", *keys, *keep, *bound, *group,
+            "--cluster-ca", f"{CLUSTER}/ca.crt",
+            *key_options, *keep_option, *loss_option, *sentinel_option,
             server(spec), store,
         ],
         **environment(spec),

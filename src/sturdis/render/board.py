@@ -18,41 +18,41 @@ SCRIPT = "board.mjs"
 
 FOLDER = "/etc/board"
 PASSWORDS = "/etc/board-passwords"
-"""Where the container has the script, and the passwords of the page and of the server."""
+"""Mount paths of the script, and of the files with bull-board's and Redis' passwords."""
 
 PORT, PAGE_PORT = 80, 3000
-"""Of the Service, and of the container."""
+"""The Service's port, and the container's."""
 
 USER = 65532
-"""Above the users of any node; the page owns no files."""
+"""A user id that no account on a node is likely to have. bull-board owns no files."""
 
 CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "10m", "1", "96Mi", "768Mi"
-"""Requests and limits. It uses 85 MB, and at most 500 MB with 5,000 queues."""
+"""Requests and limits. bull-board uses 85 MB, and at most 500 MB with 5,000 queues."""
 
 KUBE_SCORE = (
     "container-ephemeral-storage-request-and-limit",
     "container-image-pull-policy",
     "pod-networkpolicy",
 )
-"""Ignored rules of kube-score: it writes no files, and the others are those of the server."""
+"""Ignored kube-score rules. bull-board writes no files; the other reasons are as for Redis."""
 
 
 def name(spec: Spec) -> str:
-    """Return the name of the page's objects."""
+    """Return the name of bull-board's Kubernetes objects."""
     return f"{spec.name}-board"
 
 
 def objects(spec: Spec, image: str) -> dict[str, Manifest]:
-    """Return the objects of the page by file name, in the order in which they are applied."""
+    """Return bull-board's objects by file name, in the order in which they are applied."""
     config = _config_map(spec)
-    found = {"board-configmap.yaml": config, "board-service.yaml": _service(spec)}
+    by_file = {"board-configmap.yaml": config, "board-service.yaml": _service(spec)}
     if spec.access.network_policy:
-        found["board-networkpolicy.yaml"] = _network_policy(spec)
-    return found | {"board-deployment.yaml": _deployment(spec, image, config)}
+        by_file["board-networkpolicy.yaml"] = _network_policy(spec)
+    return by_file | {"board-deployment.yaml": _deployment(spec, image, config)}
 
 
 def _selector(spec: Spec) -> dict[str, str]:
-    """Return the labels of the page's pods, which the server's Services must not select."""
+    """Return the labels of bull-board's pods, which the server's Services do not match."""
     return metadata.selector(spec) | {"app.kubernetes.io/name": name(spec)}
 
 
@@ -77,7 +77,7 @@ def _service(spec: Spec) -> Manifest:
 
 
 def _network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy: who may connect to the server may open the page."""
+    """Return the NetworkPolicy that admits the same clients to bull-board as to the server."""
     ports = [{"protocol": "TCP", "port": "http"}]
     return {
         "apiVersion": manifests.NETWORK_POLICY.api_version,
@@ -113,7 +113,7 @@ def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
 
 
 def _pod(spec: Spec, image: str) -> Manifest:
-    anywhere = replace(spec.pod, affinity={}, priority_class=None)  # these are the server's
+    anywhere = replace(spec.pod, affinity={}, priority_class=None)  # only for the server
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
@@ -167,7 +167,7 @@ def _container(spec: Spec, image: str) -> Manifest:
 
 
 def _passwords(spec: Spec) -> Iterator[Manifest]:
-    """Yield what puts the password of the page, and of the server if it has one, into files."""
+    """Yield the projected-volume sources for bull-board's password, and for the server's if any."""
     secrets = {"page": spec.monitoring.board.password_secret, "redis": spec.access.password_secret}
     for file, secret in secrets.items():
         if secret:

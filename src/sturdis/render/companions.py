@@ -5,7 +5,8 @@ from sturdis.render import metadata, workload
 from sturdis.spec import Spec
 
 EVICTION_SECONDS = 10
-"""Seconds that such a pod stays on a lost node, instead of 300: it has no volume to wait for."""
+"""Seconds until these pods are evicted from a lost node, instead of 300. They have no volume, so
+moving them early is safe."""
 
 
 def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
@@ -25,7 +26,9 @@ def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
         }
         for weight, labels in avoided or [(100, metadata.selector(spec))]
     ]
-    apart = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+    anti_affinity = {
+        "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}
+    }
     fields = workload.placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
     fields.pop("affinity", None)
-    return fields | {"affinity": apart}
+    return fields | {"affinity": anti_affinity}

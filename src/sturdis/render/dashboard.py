@@ -37,13 +37,13 @@ class Panel(Struct, frozen=True):
     unit: str
     """One of Grafana's units."""
     queries: tuple[tuple[str, str], ...]
-    """Legend and PromQL."""
+    """The legend and the PromQL query of each series."""
     alert: str = ""
-    """The alert on what it shows; the panel links to its runbook."""
+    """Name of the related alert, whose runbook the panel links to; empty for no link."""
     cause: str = ""
-    """Title of a panel that may show the cause; this one links to it."""
+    """Title of another panel to link to as a possible cause; empty for no link."""
     queue: str = ""
-    """The queue of each series, as addresses of bull-board name it; the series link there."""
+    """The queue's part of a bull-board URL, to which each series links; empty for no link."""
 
 
 def name(spec: Spec) -> str:
@@ -95,7 +95,7 @@ def panels(spec: Spec) -> Iterator[Panel]:
 def _sections(spec: Spec) -> Mapping[str, tuple[Panel, ...]]:
     return {
         "Server": tuple(_server(spec)),
-        "Load": tuple(_work(spec)),
+        "Load": tuple(_load(spec)),
         "Disk": (*_append_only_file(spec), *_archive(spec)),
         "Queues": tuple(_queues(spec)),
     }
@@ -110,7 +110,7 @@ def _server(spec: Spec) -> Iterator[Panel]:
             ("loading its data", monitoring.metric(spec, "redis_loading_dump_file")),
         ),
     )
-    yield Panel("Uptime", "s", (_shown(spec, "redis_uptime_in_seconds"),))
+    yield Panel("Uptime", "s", (_by_instance(spec, "redis_uptime_in_seconds"),))
     yield Panel(
         "Memory",
         "bytes",
@@ -122,7 +122,7 @@ def _server(spec: Spec) -> Iterator[Panel]:
     )
 
 
-def _work(spec: Spec) -> Iterator[Panel]:
+def _load(spec: Spec) -> Iterator[Panel]:
     yield Panel(
         "Commands per second", "ops", (_rate(spec, "redis_commands_processed_total", "commands"),)
     )
@@ -201,18 +201,18 @@ def _append_only_file(spec: Spec) -> Iterator[Panel]:
 
 
 def _queues(spec: Spec) -> Iterator[Panel]:
-    """Yield what the exporter's scripts count, of all queues, and of those that the spec names."""
+    """Yield the panels with job counts: for all queues, and for those in `monitoring.queues`."""
 
-    def of_all(title: str, kind: str, alert: str, cause: str) -> Panel:
+    def queue_panel(title: str, kind: str, alert: str, cause: str) -> Panel:
         counted = ("{{queue}}", monitoring.needing_attention(spec, kind))
         return Panel(title, "short", (counted,), alert, cause, QUEUE)
 
-    yield of_all("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
-    yield of_all("Jobs that nobody takes", "untaken", "RedisQueueNotServed", "Connections")
-    yield of_all(
+    yield queue_panel("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
+    yield queue_panel("Jobs that nobody takes", "untaken", "RedisQueueNotServed", "Connections")
+    yield queue_panel(
         "Failed jobs, where most fail", "failing", "RedisQueueFailing", "Errors per second"
     )
-    yield of_all("Overdue delayed jobs", "overdue", "RedisDelayedJobsOverdue", "Connections")
+    yield queue_panel("Overdue delayed jobs", "overdue", "RedisDelayedJobsOverdue", "Connections")
     if spec.monitoring.queues:
         named = ("{{queue}}", monitoring.waiting_jobs(spec))
         title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE}"
@@ -225,16 +225,16 @@ def _archive(spec: Spec) -> Iterator[Panel]:
     written = monitoring.metric(spec, "redis_master_repl_offset")
     stored = monitoring.stored_offset(spec)
     behind = f"max by (namespace) ({written}) - max by (namespace) ({stored})"
-    a_second = f"clamp_min(max by (namespace) (rate({written}{PER_SECOND})), 1)"
+    write_rate = f"clamp_min(max by (namespace) (rate({written}{PER_SECOND})), 1)"
     alert = "RedisArchiveBehind"
     yield Panel("Not archived yet", "bytes", (("behind", behind),), alert)
-    yield Panel("Seconds not archived yet", "s", (("behind", f"({behind}) / {a_second}"),), alert)
+    yield Panel("Seconds not archived yet", "s", (("behind", f"({behind}) / {write_rate}"),), alert)
     if spec.archive.prove:
         since = ("proven", monitoring.unproven_seconds(spec))
         yield Panel("Since the archive was proven", "s", (since,), "RedisArchiveUnproven")
 
 
-def _shown(spec: Spec, metric: str) -> tuple[str, str]:
+def _by_instance(spec: Spec, metric: str) -> tuple[str, str]:
     return "{{instance}}", monitoring.metric(spec, metric)
 
 
@@ -245,19 +245,25 @@ def _rate(spec: Spec, counter: str, legend: str) -> tuple[str, str]:
 def _arranged(spec: Spec) -> Iterator[Manifest]:
     """Yield the panels in rows, each section below its heading."""
     sections = _sections(spec)
-    drawn = (panel.title for panel in panels(spec))
-    ids = {title: number for number, title in enumerate((*sections, *drawn), 1)}
+    titles = (panel.title for panel in panels(spec))
+    ids = {title: number for number, title in enumerate((*sections, *titles), 1)}
     top = 0
-    for heading, some in sections.items():
-        place = {"x": 0, "y": top, "w": IN_A_ROW * WIDTH, "h": 1}
-        yield {"id": ids[heading], "type": "row", "title": heading, "gridPos": place, "panels": []}
+    for heading, section_panels in sections.items():
+        position = {"x": 0, "y": top, "w": IN_A_ROW * WIDTH, "h": 1}
+        yield {
+            "id": ids[heading],
+            "type": "row",
+            "title": heading,
+            "gridPos": position,
+            "panels": [],
+        }
         top += 1
-        for start in range(0, len(some), IN_A_ROW):
-            for column, panel in enumerate(some[start : start + IN_A_ROW]):
-                place = {"x": column * WIDTH, "y": top, "w": WIDTH, "h": HEIGHT}
+        for start in range(0, len(section_panels), IN_A_ROW):
+            for column, panel in enumerate(section_panels[start : start + IN_A_ROW]):
+                position = {"x": column * WIDTH, "y": top, "w": WIDTH, "h": HEIGHT}
                 links = [*_links(spec, panel, ids)]
-                yield _drawn(spec, panel) | {
-                    "id": ids[panel.title], "gridPos": place, "links": links
+                yield _panel_json(spec, panel) | {
+                    "id": ids[panel.title], "gridPos": position, "links": links
                 }  # fmt: skip
             top += HEIGHT
 
@@ -267,21 +273,21 @@ def _links(spec: Spec, panel: Panel, ids: Mapping[str, int]) -> Iterator[Manifes
         url = monitoring.runbook(panel.alert, spec.monitoring.runbook_url)
         yield {"title": f"What to do: {panel.alert}", "url": url, "targetBlank": True}
     if panel.cause:
-        same = "${__url_time_range}&${__all_variables}"
-        url = f"/d/{_uid(spec)}?viewPanel={ids[panel.cause]}&{same}"
+        current_view = "${__url_time_range}&${__all_variables}"
+        url = f"/d/{_uid(spec)}?viewPanel={ids[panel.cause]}&{current_view}"
         yield {"title": f"Possible cause: {panel.cause}", "url": url}
 
 
-def _of_one(query: str, legend: str) -> str:
-    """Return the legend of a graph that several pods or volumes have."""
+def _legend_per_pod(query: str, legend: str) -> str:
+    """Prefix a legend with the pod's or claim's name, unless the query aggregates over pods."""
     if "{{instance}}" in legend or query.startswith("max by"):
         return legend
     label = "persistentvolumeclaim" if "kubelet_" in query else "instance"
     return f"{{{{{label}}}}} {legend}"
 
 
-def _drawn(spec: Spec, panel: Panel) -> Manifest:
-    is_several = metadata.is_replicated(spec)
+def _panel_json(spec: Spec, panel: Panel) -> Manifest:
+    is_replicated = metadata.is_replicated(spec)
     defaults: Manifest = {"unit": panel.unit, "min": 0}
     if panel.queue and spec.monitoring.board.url:
         url = f"{spec.monitoring.board.url.rstrip('/')}/queue/{panel.queue}"
@@ -297,7 +303,7 @@ def _drawn(spec: Spec, panel: Panel) -> Manifest:
                 "refId": chr(ord("A") + position),
                 "datasource": SOURCE,
                 "expr": query,
-                "legendFormat": _of_one(query, legend) if is_several else legend,
+                "legendFormat": _legend_per_pod(query, legend) if is_replicated else legend,
             }
             for position, (legend, query) in enumerate(panel.queries)
         ],

@@ -8,13 +8,13 @@ from sturdis.render import metadata
 from sturdis.spec import Spec
 
 RESTART_SECONDS = 10
-"""From the end of a pod until its successor serves without data, if the node has the image."""
+"""Time from a pod's end until its replacement serves, without loading data or pulling the image."""
 
 FAILOVER_SECONDS = 10
-"""From the end of the master until clients write to the next one."""
+"""Time from the master's exit until clients write to the new master."""
 
 SWITCH_SECONDS = 2
-"""From a planned change of master until clients write to the next one."""
+"""Time from the start of a planned failover until clients write to the new master."""
 
 PROXY_NOTICE = "writes wait about 1 s: clients reconnect as the proxy's pods are replaced"
 

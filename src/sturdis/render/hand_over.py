@@ -10,7 +10,7 @@ SUSPENDED_DOWN_AFTER = 2_000_000_000
 """down-after-milliseconds of a sentinel that starts no failover: 23 days, which fits a C int."""
 
 MARKER = f"{metadata.DATA_FOLDER}/handed-over"
-"""Exists on each volume from when the first pod is master for good."""
+"""Marker file, written to each volume once pod 0 is master and is to become the only server."""
 
 MEMBER_VOLUME = "that of one of several servers"
 """Part of the error with which a single server refuses a volume that was not handed over."""
@@ -43,7 +43,7 @@ def step_down_script() -> str:
 
 
 def stop_script(spec: Spec) -> str:
-    """Return the text of `STOP`: a master hands over, if possible to the next pod.
+    """Return the preStop script, in which a master hands over, if possible to the next pod.
 
     A rollout begins with the last pod, so the next one has been replaced already.
     """
@@ -68,7 +68,9 @@ def has_sentinels(stateful_set: Manifest) -> bool:
 
 def hands_over(pod: Manifest) -> bool:
     """Return whether a pod runs `STOP` before it stops; those of earlier releases do not."""
-    return any("preStop" in one.get("lifecycle", ()) for one in pod["spec"]["containers"])
+    return any(
+        "preStop" in container.get("lifecycle", ()) for container in pod["spec"]["containers"]
+    )
 
 
 def secret_of(stateful_set: Manifest) -> str | None:

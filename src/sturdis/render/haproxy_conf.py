@@ -19,21 +19,23 @@ REPLY_TIMEOUT = 1500
 """Milliseconds of silence after which a check fails."""
 
 HANDOVER = 2 * INTERVAL + 500
-"""Milliseconds for which a new master must have passed its check before it gets clients, unless all
-other servers follow it. Every other proxy has let go of the former one by then: an interval to see
-the votes, and one to act."""
+"""Milliseconds for which a new master must pass its check before it gets clients, unless all other
+servers replicate from it. By then every proxy has dropped the old master: one check interval to see
+the sentinels' votes, and one to act."""
 
 BRIEF_CONNECT = 250
-"""Milliseconds that the checks wait for a connection which go on while a pod is away."""
+"""Connect timeout, in milliseconds, of the checks that keep running while a pod is down."""
 
 WARM_UP = 4
-"""Seconds after its start in which HAProxy serves nobody: it takes unchecked servers to be up."""
+"""Seconds after its start in which HAProxy admits no clients, because it considers servers to be up
+until they are first checked."""
 
 SILENT_SECONDS = 20
-"""Seconds for which a single server's node may acknowledge nothing before its connections end."""
+"""TCP user timeout towards a single server: without ACKs for this long, its connections close."""
 
 CONNECTIONS_PER_ROLE = 2.5
-"""Most connections that a proxy's checks open to a server for each ROLE that they send."""
+"""Upper bound on health-check connections per ROLE command. `doctor` uses it to tell the proxies'
+checks from client churn."""
 
 OWN_ADDRESS = "POD_IP"
 """Environment variable with the address to listen on."""
@@ -114,7 +116,7 @@ listen {name}
   # New clients are held until the server is back, so that their backoff does not grow.
   retries 60
   option abortonclose
-  server {metadata.pod_name(spec)} {_at(0, port)} tcp-ut {SILENT_SECONDS}s
+  server {metadata.pod_name(spec)} {_pod_address(0, port)} tcp-ut {SILENT_SECONDS}s
 """
     yield f"""\
 frontend health
@@ -140,7 +142,7 @@ frontend clients
 """
     if spec.access.tls_secret:
         tracked = (
-            f"  server {metadata.pod_name(spec, number)} {_at(number, TLS_PORT)} "
+            f"  server {metadata.pod_name(spec, number)} {_pod_address(number, TLS_PORT)} "
             f"track master/{metadata.pod_name(spec, number)} on-marked-down shutdown-sessions\n"
             for number in metadata.pod_numbers(spec)
         )
@@ -185,13 +187,14 @@ def _bind(port: int) -> str:
     return f'bind "${{{OWN_ADDRESS}}}:{port}"'
 
 
-def _at(number: int, port: int) -> str:
+def _pod_address(number: int, port: int) -> str:
     return f'"${{{address_variable(number)}}}:{port}"'
 
 
 def _servers(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
     return "".join(
-        f"  server {metadata.pod_name(spec, number)}{suffix} {_at(number, port)} check{options}\n"
+        f"  server {metadata.pod_name(spec, number)}{suffix} "
+        f"{_pod_address(number, port)} check{options}\n"
         for number in metadata.pod_numbers(spec)
     )
 
@@ -224,7 +227,7 @@ def _is_master(spec: Spec) -> str:
 
 
 def _election(spec: Spec) -> tuple[str, str]:
-    """Return the counts that a server echoes, and their pattern if it is the sentinels' master."""
+    """Return the vote counts that a check sends with ECHO, and the regex that a master matches."""
     first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
     rivals = "".join(f",%[nbsrv({other})]" for other in others)
     no_rival = f",[0-{QUORUM - 1}]" * len(others)
@@ -241,7 +244,7 @@ backend {pod}-settled
 {_is_master(spec)}
   tcp-check send-lf ECHO\ {counts}\r\n
   tcp-check expect min-recv 1 rstring {elected}
-  server {pod} {_at(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER}
+  server {pod} {_pod_address(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER}
 """
 
 
@@ -267,7 +270,7 @@ backend single
 {_LOGIN}
   tcp-check send CONFIG\ GET\ replica-announce-ip\r\n
   tcp-check expect min-recv 1 string \r\n$0\r\n
-  server {first} {_at(0, REDIS_PORT)} check
+  server {first} {_pod_address(0, REDIS_PORT)} check
 """
 
 
@@ -281,7 +284,7 @@ backend {pod}
 {_servers(spec, SENTINEL_PORT)}"""
 
 
-_BRIEFLY = f" fall 3 downinter {2 * INTERVAL}"
+_RELAXED_CHECK = f" fall 3 downinter {2 * INTERVAL}"
 
 
 def _sentinels(spec: Spec) -> str:
@@ -292,7 +295,7 @@ backend sentinels
   option tcp-check
   tcp-check send PING\r\n
   tcp-check expect rstring ^[-+]
-{_servers(spec, SENTINEL_PORT, f"{_BRIEFLY} on-marked-down shutdown-sessions")}"""
+{_servers(spec, SENTINEL_PORT, f"{_RELAXED_CHECK} on-marked-down shutdown-sessions")}"""
 
 
 def _listening(spec: Spec) -> str:
@@ -301,15 +304,15 @@ def _listening(spec: Spec) -> str:
 # busy until it times out, so the other checks ask the frontend `health` for this result first.
 backend listening
   timeout connect {BRIEF_CONNECT}
-{_servers(spec, REDIS_PORT, _BRIEFLY)}"""
+{_servers(spec, REDIS_PORT, _RELAXED_CHECK)}"""
 
 
 def _refusing(spec: Spec) -> str:
-    slowly = f" inter {2 * INTERVAL}"
+    slow_check = f" inter {2 * INTERVAL}"
     return f"""\
 # Up: the servers and sentinels that refuse the proxy's password.
 backend refusing
 {_CONNECT}
   {_AUTH}
   tcp-check expect min-recv 1 string -WRONGPASS
-{_servers(spec, REDIS_PORT, slowly)}{_servers(spec, SENTINEL_PORT, slowly, "-sentinel")}"""
+{_servers(spec, REDIS_PORT, slow_check)}{_servers(spec, SENTINEL_PORT, slow_check, "-sentinel")}"""

@@ -15,7 +15,7 @@ HEADLESS = "headless"
 """Component of the Service for Prometheus; clients use the other one."""
 
 MEMBER = "member"
-"""Component of the Service that one of several pods has for itself."""
+"""Component label of a per-pod Service."""
 
 PASSWORD_KEY = "password"  # noqa: S105  a key's name
 EXPORTER_KEY = "exporter-password"
@@ -23,7 +23,7 @@ STURDIS_KEY = "sturdis-password"
 """Keys of the Secret `access.passwordSecret`: for the application, the exporter, and Sturdis."""
 
 PREVIOUS_KEY = "previous-password"
-"""May be in that Secret: another password of the application, which is being replaced."""
+"""Optional key of that Secret: the application's old password, still accepted during a rotation."""
 
 CONFIG_FOLDER = "/etc/redis"
 DATA_FOLDER = "/data"
@@ -55,13 +55,13 @@ def meta(
     more_labels: Mapping[str, str] | None = None,
 ) -> Manifest:
     """Return the metadata of an object in the deployment's namespace."""
-    given: Manifest = {
+    fields: Manifest = {
         "name": name,
         "namespace": spec.namespace,
         "labels": labels(spec, component) | dict(more_labels or {}) | spec.labels,
     }
-    notes = dict(annotations or {}) | spec.annotations
-    return given | ({"annotations": notes} if notes else {})
+    all_annotations = dict(annotations or {}) | spec.annotations
+    return fields | ({"annotations": all_annotations} if all_annotations else {})
 
 
 def headless_name(spec: Spec) -> str:
@@ -70,7 +70,7 @@ def headless_name(spec: Spec) -> str:
 
 
 SERVERS = 3
-"""Servers of a deployment with sentinels, and sentinels: one in each pod."""
+"""Number of pods in a Sentinel deployment. Each runs a server and a sentinel."""
 
 
 def is_replicated(spec: Spec) -> bool:
@@ -99,7 +99,7 @@ def proxy_selector(spec: Spec) -> dict[str, str]:
 
 
 RESTORING = "restore"
-"""Container that gives an empty volume back what its archive has, before the server starts."""
+"""Name of the init container that restores an empty volume from the archive."""
 
 
 def pod_numbers(spec: Spec) -> range:
@@ -118,7 +118,7 @@ def claim_name(spec: Spec, number: int = 0) -> str:
 
 
 def master_name(spec: Spec) -> str:
-    """Return the name that sentinels know the master by: no other deployment has it."""
+    """Return the Sentinel master name, which is unique in the cluster."""
     return f"{spec.namespace}.{spec.name}"
 
 

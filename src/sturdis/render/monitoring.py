@@ -18,8 +18,8 @@ def metric(spec: Spec, metric: str, matchers: str = "") -> str:
 
     `matchers` are additional ones, such as `err="OOM"`.
     """
-    ours = f'namespace="{spec.namespace}",job="{spec.name}"'
-    return f"{metric}{{{ours}{f',{matchers}' if matchers else ''}}}"
+    deployment = f'namespace="{spec.namespace}",job="{spec.name}"'
+    return f"{metric}{{{deployment}{f',{matchers}' if matchers else ''}}}"
 
 
 def of_volume(spec: Spec, metric: str) -> str:
@@ -30,7 +30,7 @@ def of_volume(spec: Spec, metric: str) -> str:
 
 
 def stored_offset(spec: Spec) -> str:
-    """Return the selector for the offset that the archiver has stored: it serves at no port."""
+    """Return the selector for the archiver's offset. It is the replica that announces port 0."""
     return metric(spec, "redis_connected_slave_offset_bytes", 'slave_port="0"')
 
 
@@ -60,22 +60,22 @@ RUNBOOKS = "docs/operations.md"
 
 
 def runbook(alert: str, document: str) -> str:
-    """Return where a document has the runbook of an alert."""
+    """Return the link to an alert's section in the runbook document."""
     return f"{document}#{alert.lower()}"
 
 
 WINDOW = "10m"
-"""Range of a counter, so that the alert for a single burst lasts long enough to be noticed."""
+"""PromQL range for counters: long enough that the alert for a single burst is noticed."""
 
 RESTARTS, RESTART_WINDOW = 3, "30m"
-"""More restarts within this time are a loop. With the kubelet's delays of up to 5 minutes a loop
-restarts about ten times, and planned work once or twice."""
+"""More restarts than this within the window count as a crash loop. With the kubelet's backoff of up
+to 5 minutes, a loop restarts about ten times, and planned work once or twice."""
 
 ARCHIVED_WINDOW = "1d"
-"""How long an archiver that is gone is missed."""
+"""How long the alert keeps firing after an archiver that is not in the spec has disconnected."""
 
 UNPROVEN_DAYS = 2
-"""Two nights in a row without a proof are no accident."""
+"""Days without a successful test restore before the alert fires; one failed night is tolerated."""
 
 FREE_PERCENT = 20
 """Free space below which RedisVolumeFilling fires, in per cent. The smallest allowed volume, 3
@@ -83,12 +83,12 @@ times maxmemory, reaches it during a rewrite at full memory."""
 
 
 class Alert(Struct, frozen=True):
-    """An alert."""
+    """A Prometheus alerting rule."""
 
     name: str
     expr: str
     minutes: int
-    """How long `expr` must hold."""
+    """Minutes for which `expr` must hold; 0 fires at once."""
     severity: Literal["critical", "warning"]
     summary: str
     description: str
@@ -97,7 +97,7 @@ class Alert(Struct, frozen=True):
         """Return the alert as a rule for Prometheus.
 
         Args:
-            runbooks: Address of the document with the runbooks; None: their file is named.
+            runbooks: URL of the runbook document; None names its path in the repository.
         """
         link = "runbook_url" if runbooks else "runbook"
         return {
@@ -136,7 +136,9 @@ def alerts(spec: Spec) -> Iterator[Alert]:
 
 def _all_alerts(spec: Spec) -> Iterator[Alert]:
     where = f"{spec.namespace}/{spec.name}"
-    yield from (_serving_by_one if metadata.is_replicated(spec) else _serving)(spec, where)
+    yield from (_sentinel_availability if metadata.is_replicated(spec) else _single_availability)(
+        spec, where
+    )
     yield _restart_loop(spec, where)
     yield from _connections(spec, where)
     yield from _append_only_file(spec, where)
@@ -153,7 +155,7 @@ def _all_alerts(spec: Spec) -> Iterator[Alert]:
         yield _named_queues(spec, where)
 
 
-def _serving(spec: Spec, where: str) -> Iterator[Alert]:
+def _single_availability(spec: Spec, where: str) -> Iterator[Alert]:
     up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
     yield Alert(
         # Without `instance`, so that the alert continues when the pod of a silent server vanishes.
@@ -167,8 +169,8 @@ def _serving(spec: Spec, where: str) -> Iterator[Alert]:
     )
 
 
-def _serving_by_one(spec: Spec, where: str) -> Iterator[Alert]:
-    """Yield the alerts on a master that nobody replaces, too few replicas, and a shared node."""
+def _sentinel_availability(spec: Spec, where: str) -> Iterator[Alert]:
+    """Yield the alerts for a missing master, a missing replica, and a quorum on one node."""
     master = metric(spec, "redis_instance_info", 'role="master"')
     yield Alert(
         "RedisDown",
@@ -203,10 +205,10 @@ def _serving_by_one(spec: Spec, where: str) -> Iterator[Alert]:
 
 def _restart_loop(spec: Spec, where: str) -> Alert:
     runs = f"last_over_time({metric(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
-    one = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
+    labels = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
     return Alert(
         "RedisRestartLoop",
-        f"count by ({one}) (count by ({one}, run_id) ({runs})) > {RESTARTS + 1}",
+        f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
         0,
         "critical",
         f"{where} keeps restarting",
@@ -216,13 +218,13 @@ def _restart_loop(spec: Spec, where: str) -> Alert:
 
 
 def _connections(spec: Spec, where: str) -> Iterator[Alert]:
-    most = spec.monitoring.thresholds.connections
+    threshold = spec.monitoring.thresholds.connections
     yield Alert(
         "RedisConnectionsHigh",
-        f"{metric(spec, 'redis_connected_clients')} > {most}",
+        f"{metric(spec, 'redis_connected_clients')} > {threshold}",
         5,
         "warning",
-        f"{where} has more than {most} connections",
+        f"{where} has more than {threshold} connections",
         "Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
         "growing is a leak.",
     )
@@ -275,12 +277,12 @@ def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
 
 
 def _memory(spec: Spec, where: str) -> Iterator[Alert]:
-    used, most = (metric(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
+    used, limit = (metric(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
     percent = spec.monitoring.thresholds.memory_percent
     yield Alert(
         # Division by a limit of 0 is +Inf, which is above any threshold.
         "RedisMemoryHigh",
-        f"{used} / ({most} > 0) > {percent / 100}",
+        f"{used} / ({limit} > 0) > {percent / 100}",
         5,
         "warning",
         f"{where} uses more than {percent} % of maxmemory",
@@ -290,7 +292,7 @@ def _memory(spec: Spec, where: str) -> Iterator[Alert]:
     )
     yield Alert(
         "RedisMaxmemoryUnset",
-        f"{most} == 0",
+        f"{limit} == 0",
         5,
         "warning",
         f"{where} has no maxmemory",
@@ -317,7 +319,7 @@ def _refusals(spec: Spec, where: str) -> Iterator[Alert]:
         f"{where} refuses writes: it is at maxmemory",
         "OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
     )
-    if metadata.is_replicated(spec):  # after each failover clients meet a replica for a moment
+    if metadata.is_replicated(spec):  # after each failover clients briefly write to a replica
         return
     yield Alert(
         "RedisReadOnlyErrors",
@@ -348,21 +350,21 @@ def _volume(spec: Spec, where: str) -> Alert:
 
 
 def _archive(spec: Spec, where: str) -> Alert:
-    """Return the alert on an archiver: the one replica that serves at no port.
+    """Return the alert for an archiver that lags or is gone.
 
-    A server that the spec says to be archived needs one; another only if it had one lately.
+    An archiver is expected if the spec has `archive.store`, or if one was connected recently.
     """
     stored = stored_offset(spec)
     written = f"{metric(spec, 'redis_master_repl_offset')} offset 1m"
-    now, before = (f"max by (namespace, job) ({one})" for one in (stored, written))
-    known = (
+    now, before = (f"max by (namespace, job) ({offset})" for offset in (stored, written))
+    expected = (
         f"max by (namespace, job) ({metric(spec, 'redis_up')} == 1)"
         if spec.archive.store
         else f"max by (namespace, job) (last_over_time({stored}[{ARCHIVED_WINDOW}]))"
     )
     return Alert(
         "RedisArchiveBehind",
-        f"({now} < {before}) or ({known} unless {now})",
+        f"({now} < {before}) or ({expected} unless {now})",
         3,
         "warning",
         f"the archive of {where} does not get what the server writes",
@@ -373,9 +375,9 @@ def _archive(spec: Spec, where: str) -> Alert:
 
 def unproven_seconds(spec: Spec) -> str:
     """Return the query for the time since the last daily proof. It needs kube-state-metrics."""
-    named = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
-    proven = f"kube_cronjob_status_last_successful_time{named}"
-    return f"time() - max by (namespace, cronjob) ({proven} or kube_cronjob_created{named})"
+    matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
+    proven = f"kube_cronjob_status_last_successful_time{matchers}"
+    return f"time() - max by (namespace, cronjob) ({proven} or kube_cronjob_created{matchers})"
 
 
 def _unproven(spec: Spec, where: str) -> Alert:
@@ -471,13 +473,13 @@ def _uncounted_queues(spec: Spec, where: str) -> Iterator[Alert]:
 
 
 def _named_queues(spec: Spec, where: str) -> Alert:
-    most = spec.monitoring.thresholds.waiting_jobs
+    threshold = spec.monitoring.thresholds.waiting_jobs
     return Alert(
         "RedisQueueDepthHigh",
-        f"{waiting_jobs(spec)} > {most}",
+        f"{waiting_jobs(spec)} > {threshold}",
         5,
         "warning",
-        f"more than {most} jobs are waiting in a queue of {where}",
+        f"more than {threshold} jobs are waiting in a queue of {where}",
         "Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
         "of a paused queue.",
     )

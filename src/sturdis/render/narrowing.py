@@ -10,7 +10,7 @@ from sturdis.spec import Spec
 
 
 def narrowing_warnings(spec: Spec, existing: object) -> Iterator[str]:
-    """Yield who loses access; `existing` is the policy in the tree or cluster, in any shape."""
+    """Yield a warning for each kind of pod that loses access; `existing` may be malformed."""
     if not spec.access.network_policy:
         return
     policy = f"networkpolicy/{spec.name} in {spec.namespace}"

@@ -58,7 +58,7 @@ def pod_service(spec: Spec, number: int) -> Manifest:
     Its address stays while the pod is replaced, and refuses connections while there is none.
     """
     name = metadata.pod_name(spec, number)
-    # it does not know the label by which a StatefulSet's pods differ
+    # kube-score does not know the pod-name label that the StatefulSet controller adds.
     ignored = {"kube-score/ignore": "service-targets-pod"}
     return {
         "apiVersion": "v1",
@@ -94,10 +94,10 @@ def headless_service(spec: Spec) -> Manifest:
 
 
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
-"""What every namespace is labelled with: its name."""
+"""The label in which Kubernetes stores every namespace's name."""
 
 PROMETHEUS = {"app.kubernetes.io/name": "prometheus"}
-"""What Prometheus' operator labels its pods with."""
+"""The label that the Prometheus operator gives to its pods."""
 
 
 def clients(spec: Spec) -> list[Manifest]:
@@ -127,7 +127,7 @@ def network_policy(spec: Spec) -> Manifest:
                 {
                     "from": admitted,
                     "ports": [
-                        {"protocol": "TCP", "port": one["name"]} for one in client_ports(spec)
+                        {"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)
                     ],
                 },
                 {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
@@ -138,7 +138,7 @@ def network_policy(spec: Spec) -> Manifest:
 
 
 def _from_archive(spec: Spec) -> Manifest:
-    """Return the rule that lets the archiver look at what it gives back."""
+    """Return the ingress rule that lets the archiver query a server while restoring it."""
     return {
         "from": [{"podSelector": {"matchLabels": metadata.client_label(spec)}}],
         "ports": [{"protocol": "TCP", "port": workload.RESTORE_PORT}],
@@ -146,7 +146,7 @@ def _from_archive(spec: Spec) -> Manifest:
 
 
 def access_warnings(spec: Spec) -> Iterator[str]:
-    """Yield that a deployment has no password, or that somebody must make its Secret."""
+    """Yield a warning if the deployment has no password, or needs a Secret to be created."""
     if spec.access.password_secret is None and metadata.is_replicated(spec):
         keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
         yield (
@@ -162,7 +162,7 @@ def access_warnings(spec: Spec) -> Iterator[str]:
 
 
 def lost_node_notice(spec: Spec) -> str:
-    """Return what clients need in order to notice a lost node; empty: nothing."""
+    """Return advice on how clients can detect a lost node; empty if the proxies do that."""
     if metadata.has_proxy(spec) and spec.proxy.every_node:
         return ""
     notice = "clients need socketTimeout, or they hang for up to 15 minutes when a node is lost"

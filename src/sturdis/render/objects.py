@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from sturdis.facts import LiveObject
 
 NOT_OURS = "default"
-"""A namespace that every cluster has, and that is shared: it is not rendered."""
+"""The namespace that is never rendered, since it always exists and is shared."""
 
 
 def require_single(spec: Spec) -> None:
-    """Refuse a command that knows only one server in a cluster.
+    """Refuse a Sentinel deployment, for commands that support only a single server.
 
     Raises:
         SpecError: `spec.topology`.
@@ -46,10 +46,10 @@ def require_single(spec: Spec) -> None:
 
 
 def closed(spec: Spec) -> Spec:
-    """Return the spec with a Secret for several servers, which need a password of their own.
+    """Return the spec with the default password Secret if it uses Sentinel and names none.
 
     Raises:
-        SpecError: `spec.topology`: it asks for what several servers cannot have.
+        SpecError: `spec.topology`: a setting is incompatible with Sentinel.
     """
     replication.require_possible(spec)
     if not metadata.is_replicated(spec) or spec.access.password_secret:
@@ -66,47 +66,47 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     """
     spec = closed(spec)
     config = None if metadata.is_plain(spec) else workload.config_map(spec)
-    found = {}
+    by_file = {}
     if spec.namespace != NOT_OURS:
-        found["namespace.yaml"] = network.namespace(spec)
+        by_file["namespace.yaml"] = network.namespace(spec)
     if config is not None:
-        found["configmap.yaml"] = config
+        by_file["configmap.yaml"] = config
     if metadata.is_replicated(spec) or metadata.has_proxy(spec):
-        found |= _behind_the_service(spec)
-    found["service.yaml"] = network.service(spec)
-    found["service-headless.yaml"] = network.headless_service(spec)
+        by_file |= _behind_the_service(spec)
+    by_file["service.yaml"] = network.service(spec)
+    by_file["service-headless.yaml"] = network.headless_service(spec)
     if spec.access.network_policy:
-        found["networkpolicy.yaml"] = network.network_policy(spec)
-    found["statefulset.yaml"] = workload.stateful_set(spec, config)
+        by_file["networkpolicy.yaml"] = network.network_policy(spec)
+    by_file["statefulset.yaml"] = workload.stateful_set(spec, config)
     if spec.archive.store:
-        found |= archive.objects(spec, spec.archive.store)
-    return found | _monitoring(spec)
+        by_file |= archive.objects(spec, spec.archive.store)
+    return by_file | _monitoring(spec)
 
 
 def _monitoring(spec: Spec) -> dict[str, Manifest]:
-    found = {}
+    by_file = {}
     if spec.monitoring.service_monitor:
-        found["servicemonitor.yaml"] = service_monitor(spec)
+        by_file["servicemonitor.yaml"] = service_monitor(spec)
     if spec.monitoring.rules:
-        found["prometheusrule.yaml"] = prometheus_rule(spec)
+        by_file["prometheusrule.yaml"] = prometheus_rule(spec)
     if spec.monitoring.dashboard and not metadata.is_plain(spec):
-        found["dashboard.yaml"] = dashboard(spec)
+        by_file["dashboard.yaml"] = dashboard(spec)
     if spec.monitoring.board.image:
-        found |= board.objects(spec, spec.monitoring.board.image)
+        by_file |= board.objects(spec, spec.monitoring.board.image)
     if spec.monitoring.watch.secret:
-        found |= watch.objects(spec)
-    return found
+        by_file |= watch.objects(spec)
+    return by_file
 
 
 def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
     """Return the pods' own Services, and then the proxy, which needs them to start."""
-    found = {
+    by_file = {
         f"service-{number}.yaml": network.pod_service(spec, number)
         for number in metadata.pod_numbers(spec)
     }
     if metadata.is_replicated(spec):
-        found["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
-    return found | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
+        by_file["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
+    return by_file | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
 
 
 def for_helm(manifest: Manifest) -> Manifest:
@@ -114,16 +114,17 @@ def for_helm(manifest: Manifest) -> Manifest:
 
     The ServiceMonitor finds its Service by that label.
     """
-    found = copy.deepcopy(manifest)
-    places = [found["metadata"]["labels"]]
-    if found["kind"] == SERVICE_MONITOR.kind:
-        places.append(found["spec"]["selector"]["matchLabels"])
-    for labels in places:
+    installed = copy.deepcopy(manifest)
+    label_sets = [installed["metadata"]["labels"]]
+    if installed["kind"] == SERVICE_MONITOR.kind:
+        label_sets.append(installed["spec"]["selector"]["matchLabels"])
+    for labels in label_sets:
         labels[metadata.MANAGED_BY] = "Helm"
-    return found
+    return installed
 
 
 NAME = "longhorn-replicated"
+"""Name of the rendered StorageClass."""
 
 
 def storage_class() -> Manifest:
@@ -216,7 +217,7 @@ def client_host(spec: Spec) -> str:
 
 
 def pod_hosts(spec: Spec) -> tuple[str, ...]:
-    """Return the DNS names of the Services that several pods have for themselves."""
+    """Return the DNS names of the per-pod Services."""
     return tuple(
         f"{metadata.pod_name(spec, number)}.{spec.namespace}.svc.cluster.local"
         for number in metadata.pod_numbers(spec)
@@ -224,12 +225,12 @@ def pod_hosts(spec: Spec) -> tuple[str, ...]:
 
 
 def client_port(spec: Spec) -> int:
-    """Return the port at that address: the server's, or that of the sentinels."""
+    """Return the client port on `client_host`: the server's, or with Sentinel the sentinels'."""
     return SENTINEL_PORT if metadata.is_replicated(spec) else REDIS_PORT
 
 
 def served_port(spec: Spec, service: "LiveObject" = None) -> int:
-    """Return the port at that address that leads to the master, or else to the sentinels.
+    """Return the Service's port for the master if it has one, else its port for the sentinels.
 
     Args:
         spec: The deployment's spec.

@@ -1,4 +1,4 @@
-"""The deployment as a resource for an operator of somebody else, and what that costs.
+"""Renders the deployment as custom resources for third-party operators, with their drawbacks.
 
 docs/decisions/kubernetes.md#resources-for-operators.
 """
@@ -17,18 +17,18 @@ from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
 LONGEST_NAME = 40
-"""Characters of a spec's name: operators append up to 23, and Kubernetes accepts 63."""
+"""Maximum length of the spec's name. Operators append up to 23 characters, and the limit is 63."""
 
 
 class OperatorResources(Struct, frozen=True):
-    """Objects for an operator, and what everybody should know before they are applied."""
+    """Objects for an operator, and the drawbacks (`costs`) to show before they are applied."""
 
     costs: tuple[str, ...]
     objects: tuple[Manifest, ...]
 
 
 def _refuse_unsupported(spec: Spec, form: str) -> None:
-    """Refuse what would be left out, or not work.
+    """Refuse a spec with settings that the operator's resources cannot express.
 
     Raises:
         UsageError: `usage`.
@@ -40,11 +40,11 @@ def _refuse_unsupported(spec: Spec, form: str) -> None:
         "storage.existingClaim is not supported": spec.storage.existing_claim is not None,
         "access.networkPolicy is not supported": spec.access.network_policy,
     }
-    if found := [problem for problem, is_there in problems.items() if is_there]:
+    if reasons := [problem for problem, applies in problems.items() if applies]:
         raise UsageError(
             "usage",
             f"this spec cannot be rendered with --as {form}",
-            why="; ".join(found),
+            why="; ".join(reasons),
             do=f"{sturdis()} render --as FORM --spec FILE, with a spec without that",
         )
 
@@ -68,8 +68,8 @@ def _labels(spec: Spec) -> dict[str, str]:
 
 
 def _omissions(spec: Spec) -> Iterator[str]:
-    """Yield what a spec asks for and does not get from an operator."""
-    absent = {
+    """Yield a warning for each part of the spec that is not rendered for an operator."""
+    features = {
         "archive": spec.archive.store,
         "ServiceMonitor": spec.monitoring.service_monitor,
         "alerts": spec.monitoring.rules,
@@ -77,8 +77,8 @@ def _omissions(spec: Spec) -> Iterator[str]:
         "board": spec.monitoring.board.image,
         "watch": spec.monitoring.watch.secret,
     }
-    if found := [name for name, is_wanted in absent.items() if is_wanted]:
-        yield f"not rendered for these servers: {', '.join(found)}"
+    if omitted := [name for name, is_wanted in features.items() if is_wanted]:
+        yield f"not rendered for these servers: {', '.join(omitted)}"
     if dropped := [key for key in spec.labels if key in OPERATOR_LABELS]:
         yield f"labels that belong to the operator are left out: {', '.join(dropped)}"
     if spec.access.open:
@@ -92,9 +92,9 @@ def _metadata(spec: Spec, name: str, annotations: Mapping[str, str] | None = Non
     of a deployment in the same namespace would send its clients there.
     """
     labels = {"app.kubernetes.io/part-of": spec.name, metadata.MANAGED_BY: metadata.MANAGER}
-    given = {"name": name, "namespace": spec.namespace, "labels": labels | _labels(spec)}
-    notes = {**spec.annotations, **(annotations or {})}
-    return given | ({"annotations": notes} if notes else {})
+    fields = {"name": name, "namespace": spec.namespace, "labels": labels | _labels(spec)}
+    all_annotations = {**spec.annotations, **(annotations or {})}
+    return fields | ({"annotations": all_annotations} if all_annotations else {})
 
 
 def _secret(spec: Spec) -> str:
@@ -103,10 +103,10 @@ def _secret(spec: Spec) -> str:
 
 
 def _claim(spec: Spec) -> Manifest:
-    named = specs.storage_class(spec)
+    class_name = specs.storage_class(spec)
     return {
         "accessModes": ["ReadWriteOnce"],
-        **({"storageClassName": named} if named else {}),
+        **({"storageClassName": class_name} if class_name else {}),
         "resources": {"requests": {"storage": units.canonical_bytes(specs.storage_size(spec))}},
     }
 
@@ -123,8 +123,8 @@ def _unprivileged() -> Manifest:
     return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
-def _apart(app: str) -> Manifest:
-    """Return the affinity by which pods prefer nodes without another one of `app`."""
+def _anti_affinity(app: str) -> Manifest:
+    """Return the anti-affinity that spreads the pods with the label `app` over nodes."""
     term = {
         "labelSelector": {"matchLabels": {"app": app}},
         "topologyKey": "kubernetes.io/hostname",
@@ -140,13 +140,13 @@ SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
 without an append-only file."""
 
 MEMBERS = 3
-"""Servers, and Sentinels."""
+"""Number of servers, and also of Sentinels."""
 
 LAG_SECONDS = 10
 """Longest time for which a master that has lost its replicas takes writes."""
 
 CONFIG_KEY = "redis-additional.conf"
-"""Where the operator reads further settings."""
+"""The ConfigMap key from which the operator reads additional Redis settings."""
 
 OPERATOR_USER = 1000
 """The user of the operator's images, who owns their configuration files."""
@@ -166,8 +166,8 @@ _LOGIN = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
 """The only variable with the password that redis-operator 0.25 and 0.26 set."""
 
 ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
-"""Succeeds for every reply, also LOADING and NOAUTH: the operator's own probe kills a server that
-loads for longer than 30 s, again and again."""
+"""Liveness probe that accepts any reply, also LOADING and NOAUTH. The operator's own probe keeps
+killing a server that needs more than 30 s to load."""
 
 READY = _LOGIN + (
     '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] || exit 1; '
@@ -190,7 +190,8 @@ SENTINEL_READY = _LOGIN + (
 while all servers are ready. Until then no client may ask it, and no update replace the next."""
 
 SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
-"""The operator's own probe waits for only 1 s, and has the password on its command line."""
+"""Liveness probe of a Sentinel. The operator's own waits for only 1 s, and has the password on its
+command line."""
 
 RESUME_KEY = "resume-sentinel.sh"
 RESUME = """\
@@ -207,7 +208,7 @@ CONFIG_FOLDER = "/etc/redis/external.conf.d"
 
 
 def additional_config(spec: Spec) -> str:
-    """Return the settings that the operator's own lack, or have wrong for BullMQ."""
+    """Return the Redis settings that BullMQ needs on top of the operator's defaults."""
     return "\n".join(
         (
             f"maxmemory {specs.maxmemory(spec)}",
@@ -355,7 +356,7 @@ def _sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
                 "parallelSyncs": "1",
                 "downAfterMilliseconds": str(DOWN_SECONDS * 1000),
                 "failoverTimeout": str(FAILOVER_SECONDS * 1000),
-                # with names, Sentinels announce 0.0.0.0
+                # With hostnames enabled, Sentinels announce 0.0.0.0
                 "resolveHostnames": "no",
                 "announceHostnames": "no",
             },
@@ -384,7 +385,7 @@ def _pod_settings(spec: Spec, app: str) -> Manifest:
     placement.pop("imagePullSecrets", None)  # part of kubernetesConfig
     return placement | {
         "pdb": {"enabled": True, "maxUnavailable": 1},
-        "affinity": _apart(app) | spec.pod.affinity,
+        "affinity": _anti_affinity(app) | spec.pod.affinity,
         "podSecurityContext": workload.run_as(OPERATOR_USER, owns_volume=True),
         "securityContext": _unprivileged(),
     }
@@ -439,7 +440,7 @@ def _refuse_unstartable(spec: Spec, name: str) -> None:
 
 
 def dragonfly(spec: Spec) -> OperatorResources:
-    """Return a Dragonfly for the operator of its makers.
+    """Return the resources for the official Dragonfly operator.
 
     Raises:
         UsageError: `usage`: the spec has something that Dragonfly does not support.
@@ -505,7 +506,7 @@ def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
         "kind": "Dragonfly",
         "metadata": _metadata(spec, name),
         "spec": {
-            # with more, an empty one may become the master after a restart
+            # With more replicas, an empty one may become the master after a restart
             "replicas": 1,
             "image": DRAGONFLY_IMAGE,
             "imagePullPolicy": "IfNotPresent",
@@ -523,7 +524,7 @@ def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
                 "passwordFromSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
             },
             "snapshot": {"cron": "* * * * *", "persistentVolumeClaimSpec": _claim(spec)},
-            # with one of its own, the operator's probe of the start takes LOADING for an answer too
+            # The operator also uses this script as startup probe, which then accepts LOADING.
             "customLivenessProbeConfigMap": dict(probes),
             "podSecurityContext": workload.run_as(DRAGONFLY_USER, owns_volume=True),
             "containerSecurityContext": _unprivileged(),
@@ -537,4 +538,4 @@ FORMS: Mapping[str, Callable[[Spec], OperatorResources]] = {
     "operator": redis_operator,
     "dragonfly": dragonfly,
 }
-"""By the value of `render --as`."""
+"""The rendering function for each value of `render --as`."""

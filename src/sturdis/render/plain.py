@@ -1,4 +1,4 @@
-"""What `profile: plain` has instead of scripts: docs/decisions/kubernetes.md#plain-profile."""
+"""The command and probes of `profile: plain`: docs/decisions/kubernetes.md#plain-profile."""
 
 from msgspec import structs
 

@@ -37,16 +37,16 @@ REFUSALS = (
 """Error codes of the start script, which exits with the status of their family."""
 
 ANNOTATION_BYTES = 1024
-"""Longest annotation that servers and their checker read."""
+"""Longest AOF annotation line, such as `#TS:`, that servers and redis-check-aof read."""
 
 
 class ScriptPaths(Struct, frozen=True):
-    """Paths for the script. They are fixed in a pod."""
+    """The file paths that the scripts use; the defaults are those in a pod."""
 
     data: str = metadata.DATA_FOLDER
     conf: str = f"{metadata.CONFIG_FOLDER}/redis.conf"
     users: str = f"{metadata.RUN_FOLDER}/users.acl"
-    """Written at each start if there are passwords."""
+    """The ACL file, which is written at each start if there are passwords."""
     sentinel_users: str = f"{metadata.RUN_FOLDER}/sentinel-users.acl"
 
 
@@ -71,11 +71,11 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
     parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
     if metadata.is_replicated(spec):
-        values = chain(values, _values_of_several(spec, paths))
+        values = chain(values, _sentinel_values(spec, paths))
         parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
     else:
         parts += map(script_part, ("alone.sh", "start.sh"))
-    return f"{head}{_assigned(values)}{''.join(parts)}"
+    return f"{head}{_assignments(values)}{''.join(parts)}"
 
 
 def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
@@ -97,10 +97,10 @@ def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     rest = map(script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
     parts = script_part("refuse.sh"), users, *rest
     head = "# Written by sturdis; edit the spec, not this file.\nset -eu\n\n"
-    return f"{head}{_assigned(values)}{''.join(parts)}"
+    return f"{head}{_assignments(values)}{''.join(parts)}"
 
 
-def _assigned(values: Iterable[tuple[str, str]]) -> str:
+def _assignments(values: Iterable[tuple[str, str]]) -> str:
     return "".join(f"{name}={_quoted(value)}\n" for name, value in values)
 
 
@@ -109,8 +109,8 @@ PROOF_SECONDS = 6 * 3600
 
 
 STORE_SECONDS = 600
-"""Longest silence of the archiver while it lists or reads the store for a lost volume. It is far
-beyond the store's own limits, or a slow link would restart the download for ever."""
+"""How long a restoring server waits for the archiver to list or read the store. Far longer than the
+store's own timeouts, since a slow link would otherwise restart the download for ever."""
 
 
 def archive_name(spec: Spec) -> str:
@@ -119,19 +119,19 @@ def archive_name(spec: Spec) -> str:
 
 
 class ArchivePlace(Struct, frozen=True):
-    """Where a server without data asks for it."""
+    """The archiver's address, from which a server with an empty volume replicates."""
 
     host: str
     port: int
     restore_port: int
-    """Where the server answers until it has everything: clients do not look there."""
+    """The server's port during the restore, so that clients cannot reach incomplete data."""
 
 
 NEEDED = (
     "data", "parts", "conf", "acl_file", "secret", "single_file", "snapshot", "oldest_release",
     "exit_statuses",
 )  # fmt: skip
-"""Names of values that `restore.sh` needs, too."""
+"""The shell variables of `start.sh` that `restore.sh` also needs."""
 
 
 def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_POD) -> str:
@@ -157,14 +157,14 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
         "# Written by sturdis; edit the spec, not this file.\n"
         "# Runs before start.sh: an empty volume gets back what the archive has:\n"
         "# docs/decisions/archive.md#a-lost-volume\n"
-        f"set -eu\n\n{_assigned(values)}{''.join(parts)}"
+        f"set -eu\n\n{_assignments(values)}{''.join(parts)}"
     )
 
 
 def copy_server_script(folder: str) -> str:
     """Return the script that makes an image's server runnable in any image, as `folder`/server."""
     values = (("folder", folder), ("program", f"{folder}/server"))
-    return f"set -eu\n{_assigned(values)}{script_part('copy-server.sh')}"
+    return f"set -eu\n{_assignments(values)}{script_part('copy-server.sh')}"
 
 
 _AWK = re.compile(r"'@(.+\.awk)@'")
@@ -178,8 +178,8 @@ def script_part(name: str) -> str:
     return _AWK.sub(_quoted_awk, text[text.index("\n\n") + 1 :])
 
 
-def _quoted_awk(place: re.Match[str]) -> str:
-    return f"'{textwrap.indent(script_part(place[1]), '    ').rstrip()}'"
+def _quoted_awk(placeholder: re.Match[str]) -> str:
+    return f"'{textwrap.indent(script_part(placeholder[1]), '    ').rstrip()}'"
 
 
 def _values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
@@ -213,8 +213,8 @@ def _values_of_errors() -> Iterator[tuple[str, str]]:
     yield "exit_statuses", " ".join(_exit_statuses())
 
 
-def _values_of_several(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
-    """Yield what servers and sentinels know of each other."""
+def _sentinel_values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
+    """Yield the additional shell variables of the start script in a Sentinel deployment."""
     yield "master_name", metadata.master_name(spec)
     yield "sentinel_port", str(SENTINEL_PORT)
     yield "patience", str(round(sentinel_conf.PATIENCE))
@@ -227,7 +227,7 @@ def _values_of_several(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, st
 def _values_of_members(
     data: str, run_folder: str, port: int = REDIS_PORT
 ) -> Iterator[tuple[str, str]]:
-    """Yield the values for the parts in `OF_MEMBERS`."""
+    """Yield the shell variables that the scripts in `OF_MEMBERS` need."""
     values = {
         "data": data,
         "parts": f"{data}/{guard.FOLDER}",
@@ -254,28 +254,29 @@ def _values_of_members(
 
 
 OF_MEMBERS = ("position.sh", "kept.sh", "members.sh")
-"""Functions that the start script and the probe of one of several servers share."""
+"""Script files that the start script and the probe share in a Sentinel deployment."""
 
 CHOSEN_PRIORITY = 2
 """The `replica-priority` of a server that the user has chosen as master."""
 
 QUICK_BYTES = 8 << 20
-"""How much of an increment's end a probe searches for the stamp."""
+"""Bytes at the end of an incremental AOF that a probe searches for the stamp, the record of the
+replication position (`aof/stamp`)."""
 
 ABSENT_SECONDS = 5
 """How long two replicas that could elect a master wait for the third server."""
 
 QUIET_SECONDS = 10
-"""Time after the last write for which a master goes on stamping its data."""
+"""Time after the last write for which a master keeps recording its position in the AOF."""
 
 
 def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
-    """Return a script that prints a pod's role, its holding, and its kept copies, a line each.
+    """Return a script that prints a pod's role, data position and saved copies, a line each.
 
     With the argument `promote`, it first makes the pod's server the user's choice for master.
     """
     parts = map(script_part, ("position.sh", "members.sh", "inspect.sh"))
-    return f"{_assigned(_values_of_members(data, run_folder))}{''.join(parts)}"
+    return f"{_assignments(_values_of_members(data, run_folder))}{''.join(parts)}"
 
 
 def _quoted(value: str) -> str:
@@ -322,16 +323,17 @@ KUBELET_MARGIN = 1
 
 
 RECEIVED = "received.rdb"
-"""What a replica receives from its master, in the data folder."""
+"""Name of the RDB file that a replica receives in a full sync, in the data folder."""
 
 STARTING = f"{metadata.RUN_FOLDER}/starting"
-"""Is there while the start script of one of several servers runs, which may wait for the others."""
+"""Marker file that exists while the start script of a Sentinel pod runs, which may include waiting
+for the other pods."""
 
 PING = "\n# A server that hangs"
-"""Begins the part of the probe that asks the server."""
+"""Text in probe.sh that starts the PING section. The certificate reload is inserted before it."""
 
 JUDGE = "\nfor reply in $ready_replies"
-"""Begins the part that judges its reply."""
+"""Text in probe.sh that starts the check of the reply. Sentinel's tasks are inserted before it."""
 
 
 def probe_script(
@@ -348,11 +350,11 @@ def probe_script(
 
     Args:
         port: The server's port without TLS.
-        certificate: Folder of a certificate that the server is told to read again when it changes;
+        certificate: Folder of the TLS certificate, which the probe reloads when it changes;
             empty: none.
-        run_folder: Where the digest of the certificate is kept that the server has read.
+        run_folder: Folder for the probe's state, such as the loaded certificate's digest.
         master_name: The name by which sentinels know the server's master; empty: there are none.
-            The script then takes another port, that of a sentinel, after the word.
+            With sentinels, the script takes a port as an optional second argument.
         longest_script: Seconds for which the sentinels let a master be busy.
     """
     script = script_part("probe.sh")
@@ -365,8 +367,8 @@ def probe_script(
         before, loop, rest = script.partition(JUDGE)
         parts = map(script_part, (*OF_MEMBERS, "duties.sh", "replica.sh"))
         script = f"{before}{''.join(parts)}{loop}{rest}"
-        assigned += _assigned(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
-        assigned += _assigned(_values_of_duties(master_name, run_folder, longest_script))
+        assigned += _assignments(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
+        assigned += _assignments(_values_of_duties(master_name, run_folder, longest_script))
     ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -452,7 +454,7 @@ def queue_script(spec: Spec) -> str:
 
 
 def every_queue_script() -> str:
-    """Return the Lua script that counts what needs attention in any queue."""
+    """Return the Lua script that finds all queues, and counts their jobs for the alerts."""
     return (pkgutil.get_data("sturdis.render.scripts", EVERY_QUEUE) or b"").decode()
 
 

@@ -14,7 +14,7 @@ CONTAINER = "haproxy"
 FOLDER, CONF = "/etc/haproxy", "haproxy.cfg"
 
 USER = 65532
-"""Above the users of any node; the proxy owns no files."""
+"""A user id that no account on a node is likely to have. The proxy owns no files."""
 
 CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
 
@@ -45,18 +45,18 @@ def workload_ref(spec: Spec) -> Ref:
 def objects(spec: Spec) -> dict[str, Manifest]:
     """Return the proxy's objects by file name, in the order in which they are applied."""
     config = _object(spec, manifests.CONFIG_MAP, data={CONF: haproxy_conf.haproxy_conf(spec)})
-    found = {"proxy-configmap.yaml": config}
+    by_file = {"proxy-configmap.yaml": config}
     if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
         # Not maxUnavailable: Kubernetes cannot compute that while a former DaemonSet has pods,
         # and Argo CD would then never remove the DaemonSet.
         needed = spec.proxy.replicas - 1
         budget = {"minAvailable": needed, "selector": {"matchLabels": selector(spec)}}
-        found["proxy-poddisruptionbudget.yaml"] = _object(
+        by_file["proxy-poddisruptionbudget.yaml"] = _object(
             spec, manifests.DISRUPTION_BUDGET, spec=budget
         )
     if spec.access.network_policy:
-        found["proxy-networkpolicy.yaml"] = _network_policy(spec)
-    return found | {f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _workload(spec, config)}
+        by_file["proxy-networkpolicy.yaml"] = _network_policy(spec)
+    return by_file | {f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _workload(spec, config)}
 
 
 def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
@@ -65,7 +65,7 @@ def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest
 
 
 def _network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy: who may connect to the servers may connect to the proxy."""
+    """Return the NetworkPolicy that admits the same clients to the proxy as to the servers."""
     servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
     ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
     policy = {
@@ -116,7 +116,7 @@ def _pod(spec: Spec) -> Manifest:
 def _placement(spec: Spec) -> Manifest:
     if not spec.proxy.every_node:
         return companions.placement(spec, (100, selector(spec)), (20, metadata.selector(spec)))
-    # Wherever a client may run.
+    # The DaemonSet must run on every node where a client may run, tainted or not.
     anywhere = replace(spec.pod, affinity={})
     linux = {"kubernetes.io/os": "linux"}
     return workload.placement(anywhere) | {
@@ -154,8 +154,8 @@ def _probe(path: str, *, period: int) -> Manifest:
 
 def _variables(spec: Spec) -> Iterator[Manifest]:
     """Yield the addresses, which the kubelet fills in so that no DNS is needed, and a password."""
-    own = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
-    yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": own}
+    pod_ip = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
+    yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": pod_ip}
     for number in metadata.pod_numbers(spec):
         service = metadata.pod_name(spec, number).upper().replace("-", "_")
         yield {"name": haproxy_conf.address_variable(number), "value": f"$({service}_SERVICE_HOST)"}

@@ -27,17 +27,17 @@ COMMENT_WIDTH = 96
 
 
 MOST_LAG = 2
-"""Seconds without a word from any replica after which a master refuses writes."""
+"""`min-replicas-max-lag`: seconds without an ACK from any replica until writes are refused."""
 
 PROMOTABLE = 100
 """The server's default for `replica-priority`; with 0, sentinels never promote a replica."""
 
 
 class Replication(Struct, frozen=True):
-    """The part of a server among several that sentinels watch over."""
+    """A server's role in a Sentinel group."""
 
     master: tuple[str, int] | None = None
-    """Host and port of the server that it copies; None: it is the master."""
+    """Host and port of its master; None if this server is the master."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class ServerSetup:
 
     folder: str
     bind: str
-    """Addresses, separated by spaces."""
+    """Addresses to listen on, separated by spaces."""
     port: int
     password: str | None = field(default=None, repr=False)
     socket: str = ""
@@ -56,7 +56,7 @@ class ServerSetup:
     archived: bool = False
     """Whether an archiver follows the server."""
     replication: Replication | None = None
-    """None: it is the only server."""
+    """The server's role in a Sentinel group; None for a single server."""
 
 
 @functools.cache
@@ -78,7 +78,7 @@ class Directive(Struct, frozen=True):
 
     @property
     def line(self) -> str:
-        """The line for the server."""
+        """The directive as a line of redis.conf, without its comment."""
         return " ".join((self.name, *map(quoted, self.arguments)))
 
 
@@ -253,7 +253,7 @@ def _memory(spec: specs.Spec) -> Iterator[Directive]:
 
 
 LARGEST_BACKLOG = 64 << 20
-"""Bytes of the stream that an archiver may miss; BullMQ writes about 8 MB a second at its most."""
+"""Upper limit of `repl-backlog-size`, in bytes. BullMQ writes at most about 8 MB a second."""
 
 
 def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
@@ -354,14 +354,14 @@ def quoted(argument: str) -> str:
 
 
 class User(Struct, frozen=True):
-    """A user of the server."""
+    """An ACL user of the server."""
 
     name: str
     variable: str
     """Environment variable of the container `redis` with the password."""
     rules: tuple[str, ...]
     previous: str = ""
-    """Another one that may hold a second password; empty: there is none."""
+    """Environment variable with a second password during a rotation; empty if not supported."""
 
 
 LOST: tuple[tuple[str, str], ...] = (
@@ -390,7 +390,7 @@ LOST: tuple[tuple[str, str], ...] = (
     ("-acl", "would undo these rules"),
     ("+acl|whoami", "says only who asks"),
 )
-"""Rules that restrict the application, with their reasons; the order matters."""
+"""ACL rules that restrict the application's user, with their reasons. The order matters."""
 
 EXPORTER_READS: tuple[str, ...] = (
     "+ping", "+info", "+config|get", "+slowlog|get", "+slowlog|len", "+latency|latest",
@@ -420,7 +420,7 @@ OWNERS = {
     metadata.EXPORTER_KEY: EXPORTER,
     metadata.STURDIS_KEY: STURDIS,
 }
-"""Key of the Secret `access.passwordSecret` to the user whose password it holds."""
+"""Maps each key of the Secret `access.passwordSecret` to the user whose password it holds."""
 
 USERS = tuple(OWNERS.values())
 
@@ -429,10 +429,11 @@ SENTINEL_LOST = (
     "-sentinel|monitor", "-sentinel|remove", "-sentinel|reset", "-sentinel|set",
     "-sentinel|simulate-failure", "-shutdown", "-acl", "+acl|whoami",
 )  # fmt: skip
-"""Rules that leave an application its questions to a sentinel, and no order."""
+"""ACL rules that let an application query a sentinel, but not reconfigure it or force a
+failover."""
 
 SENTINEL_USERS = (
     structs.replace(APPLICATION, rules=("~*", "&*", "+@all", *SENTINEL_LOST)),
     STURDIS,
 )
-"""The users of a sentinel. Servers and sentinels know each other as the user sturdis."""
+"""The ACL users of a sentinel. Servers and sentinels log in to each other as `sturdis`."""

@@ -1,4 +1,4 @@
-"""What a deployment with sentinels has beside the objects of a single server."""
+"""The additional objects and configuration of a Sentinel deployment."""
 
 import hashlib
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from sturdis.spec import Spec
 
 
 def require_possible(spec: Spec) -> None:
-    """Refuse what several servers cannot have.
+    """Refuse settings that are incompatible with Sentinel.
 
     Raises:
         SpecError: `spec.topology`.
@@ -62,12 +62,12 @@ def conf_name(number: int) -> str:
 def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield the first configuration of each sentinel, by file name.
 
-    It has names where the start script puts addresses. Comments at its beginning say which pod's
-    address stands in it, so that the script can replace one that has changed.
+    The start script replaces the pod names in it with addresses. Leading comments record each
+    pod's address, so that the script can replace one that has changed.
     """
     numbers = metadata.pod_numbers(spec)
     hosts = [metadata.pod_name(spec, number) for number in numbers]
-    notes = "".join(f"# address {number} {hosts[number]}\n" for number in numbers)
+    address_comments = "".join(f"# address {number} {hosts[number]}\n" for number in numbers)
     servers = [(host, REDIS_PORT) for host in hosts]
     peers = [(hosts[number], Peer(SENTINEL_PORT, _identity(spec, number))) for number in numbers]
     for number in numbers:
@@ -83,11 +83,11 @@ def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
             announced=hosts[number],
             longest_script=specs.longest_script(spec),
         )
-        yield conf_name(number), f"{notes}{sentinel_conf.sentinel_conf(setup)}"
+        yield conf_name(number), f"{address_comments}{sentinel_conf.sentinel_conf(setup)}"
 
 
 def _identity(spec: Spec, number: int) -> str:
-    """Return a sentinel's id, which it also has on a new volume: else it would count twice."""
+    """Return a sentinel's fixed id. With a new id after a lost volume, it would count twice."""
     text = f"{metadata.master_name(spec)}.{number}"
     return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 

@@ -16,10 +16,10 @@ from sturdis.render.redis_conf import Directive, ServerSetup
 from sturdis.spec import Spec
 
 DOWN_AFTER = 2000
-"""Milliseconds without a reply after which a master counts as down, if it cannot be busy."""
+"""Base value of down-after-milliseconds, without the allowance for long scripts."""
 
 SUSPENDED = 1_000_000_000
-"""From this down-after-milliseconds on, `apply` or `migrate` has suspended failovers."""
+"""A down-after-milliseconds of at least this means that `apply` or `migrate` suspended failover."""
 
 REPL_TIMEOUT = 60
 """The server's default for `repl-timeout`, in seconds."""
@@ -28,10 +28,10 @@ FAILOVER_TIMEOUT = 10_000
 """Milliseconds after which a failover that does not proceed is given up, and tried again."""
 
 PATIENCE = 15.0
-"""Seconds in which sentinels have promoted another server, or will not: it takes them 4."""
+"""Seconds to wait for the sentinels to promote a replica. They usually take 4."""
 
 QUORUM = 2
-"""Sentinels that must agree that the master is down: most of three."""
+"""Sentinels that must agree that the master is down: a majority of three."""
 
 
 class Peer(Struct, frozen=True):
@@ -39,12 +39,12 @@ class Peer(Struct, frozen=True):
 
     port: int
     identity: str
-    """40 hexadecimal digits."""
+    """The sentinel's `myid`: 40 hexadecimal digits."""
 
 
 @dataclass(frozen=True)
 class SentinelSetup:
-    """What a sentinel knows when it starts for the first time."""
+    """The inputs of a sentinel's initial configuration."""
 
     folder: str
     bind: str
@@ -57,11 +57,11 @@ class SentinelSetup:
     """Host and port."""
     replicas: Sequence[tuple[str, int]]
     password: str | None = field(default=None, repr=False)
-    """Of servers and sentinels; None: the pod's start script adds the logins."""
+    """Password of the servers and sentinels; None if the pod's start script adds the logins."""
     users: str = ""
-    """File with the users; empty: there is only the password."""
+    """Path of the ACL file; empty if only `password` is used."""
     announced: str = ""
-    """Where the others reach it, if not at the address that it sees itself."""
+    """The value of `announce-ip`; empty to announce the sentinel's own address."""
     longest_script: int = 0
     """Seconds for which the master may be busy."""
 
@@ -69,13 +69,13 @@ class SentinelSetup:
 def down_after(longest_script: int) -> int:
     """Return the sentinels' down-after-milliseconds while the master may be running a script.
 
-    Once it is known to have ended, they get `DOWN_AFTER`: docs/decisions/sentinel.md#long-scripts.
+    Once the master has exited, it is `DOWN_AFTER`: docs/decisions/sentinel.md#long-scripts.
     """
     return DOWN_AFTER + 1000 * longest_script
 
 
 def server_conf(spec: Spec, setup: ServerSetup) -> str:
-    """Return redis.conf; that of one of several servers has limits that follow the sentinels'."""
+    """Return redis.conf. With Sentinel, its timeouts allow for the longest expected script."""
     text = redis_conf.redis_conf(spec, setup)
     if setup.replication is None:
         return text
@@ -105,26 +105,24 @@ def directives(setup: SentinelSetup) -> Iterator[Directive]:
 
 
 def _access(setup: SentinelSetup) -> Iterator[Directive]:
-    passwords = "docs/decisions/sentinel.md#passwords-and-names"
-    own = "Deployments with a password of their own can never take each other's servers."
+    source = "docs/decisions/sentinel.md#passwords-and-names"
+    isolation = "Deployments with a password of their own can never take each other's servers."
     reason = "Where the clients and the other sentinels reach it."
     yield Directive("bind", tuple(setup.bind.split()), reason, "sentinel.conf")
     yield _directive("port", f"{setup.me.port}", "Clients ask here who is master.", "sentinel.conf")
     yield _directive(
         "dir", setup.folder, "A place to write, as the server demands.", "sentinel.conf"
     )
-    yield _directive("protected-mode", "no", "The password decides who may connect.", passwords)
+    yield _directive("protected-mode", "no", "The password decides who may connect.", source)
     if setup.users:
-        yield _directive(
-            "aclfile", setup.users, "Applications may ask, and order nothing.", passwords
-        )
+        yield _directive("aclfile", setup.users, "Applications may ask, and order nothing.", source)
     if setup.announced:
         reason = "An address that stays when the pod is replaced."
         yield _directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
         yield _directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
     if setup.password is not None:
-        yield _directive("requirepass", setup.password, own, passwords)
-        yield _directive("sentinel sentinel-pass", setup.password, own, passwords)
+        yield _directive("requirepass", setup.password, isolation, source)
+        yield _directive("sentinel sentinel-pass", setup.password, isolation, source)
 
 
 def _failover(setup: SentinelSetup) -> Iterator[Directive]:
@@ -153,7 +151,7 @@ def _failover(setup: SentinelSetup) -> Iterator[Directive]:
 
 
 def _known(setup: SentinelSetup) -> Iterator[Directive]:
-    """Yield what a sentinel would otherwise learn only while the master is up."""
+    """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
     name, source = setup.master_name, "docs/decisions/sentinel.md#who-is-master"
     yield _directive("sentinel myid", setup.me.identity, "Its name among the sentinels.", source)
     for host, port in setup.replicas:
@@ -169,10 +167,10 @@ def _directive(name: str, value: str, reason: str, source: str) -> Directive:
 
 
 class KnownMaster(Struct, frozen=True, order=True):
-    """The master as a sentinel recorded it; of several records the greatest is true."""
+    """The master that a sentinel.conf records. The record with the highest epoch is current."""
 
     epoch: int
-    """Counts the failovers."""
+    """Sentinel's config-epoch, which grows with each failover."""
     port: int
 
 
@@ -187,7 +185,8 @@ def known_master(text: str, name: str) -> KnownMaster | None:
 
 
 INTACT = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
-"""Lines of a sentinel.conf that a sentinel has rewritten; the last one follows all logins."""
+"""Patterns that a complete, rewritten sentinel.conf matches. Sentinel writes the last of them after
+the credentials, so it shows that those are there."""
 
 
 def is_intact(text: str) -> bool:

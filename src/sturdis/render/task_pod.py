@@ -16,12 +16,12 @@ CONTAINER = "task"
 
 ENGINE = "/engine"
 SERVER = f"{ENGINE}/server"
-"""The deployment's own server program, as the pod has it."""
+"""Path in the task pod of the server binary, copied from the deployment's image."""
 
 TEMPORARY = "/tmp"  # noqa: S108  the pod's own volume
 STATE_HOME = f"{TEMPORARY}/state"
 NEW_IDS = f"{STATE_HOME}/sturdis/new-ids-"
-"""How the paths of the lists of new ids begin."""
+"""Path prefix of the files that list the jobs which were restored under new ids."""
 
 PID_FILE = f"{TEMPORARY}/task.pid"
 
@@ -36,11 +36,12 @@ stop() {{
 trap stop TERM
 sleep {pod_scripts.PROOF_SECONDS} & wait
 """
-"""Process 1. The kubelet signals no process that `exec` started, so this passes SIGTERM on."""
+"""Script of the pod's PID 1. It forwards SIGTERM to the command, since the kubelet does not signal
+processes started by `exec`."""
 
 
 class Archived(Struct, frozen=True):
-    """A deployment's store and server, as pods name them."""
+    """The addresses of a deployment's store and server, as seen from inside the cluster."""
 
     store: str
     target: str
@@ -64,13 +65,13 @@ def command(words: Sequence[str]) -> list[str]:
 def pod(
     name: str, archiver: Manifest, servers: Manifest | None, environ: Mapping[str, str]
 ) -> Manifest:
-    """Return the pod.
+    """Return the manifest of the task pod.
 
     Args:
-        name: Its name.
+        name: The pod's name.
         archiver: The archiver's Deployment, as the cluster has it.
         servers: The server's StatefulSet; None: the command loads no data, and needs no server.
-        environ: Further variables.
+        environ: Additional environment variables.
     """
     template = archiver["spec"]["template"]
     base = _container(archiver, archive.COMPONENT)
@@ -78,31 +79,31 @@ def pod(
     mounts = [{"name": volume, "mountPath": path} for volume, path in folders.items()]
     environ = {"XDG_STATE_HOME": STATE_HOME, **environ}
     variables = [{"name": key, "value": value} for key, value in environ.items()]
-    kept = ("image", "imagePullPolicy", "envFrom", "securityContext", "resources")
-    task = {key: base[key] for key in kept if key in base} | {
+    inherited = ("image", "imagePullPolicy", "envFrom", "securityContext", "resources")
+    task = {key: base[key] for key in inherited if key in base} | {
         "name": CONTAINER,
         "command": ["sh", "-c", IDLE],
         "env": [*base.get("env", ()), *variables],
         "volumeMounts": [*base.get("volumeMounts", ()), *mounts],
     }
-    loading: Manifest = {}
+    init_containers: Manifest = {}
     if servers is not None:
         engine = _container(servers, "redis")
-        loading = {"initContainers": [_copy_server(task, engine["image"], mounts)]}
+        init_containers = {"initContainers": [_copy_server(task, engine["image"], mounts)]}
         task["resources"] = _with_room_for(engine, base["resources"])
     volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
     # The archiver's Service and ReplicaSet must not select it.
-    own = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
+    name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
     return {
         "apiVersion": POD.api_version,
         "kind": POD.kind,
         "metadata": {
             "name": name,
             "namespace": archiver["metadata"]["namespace"],
-            "labels": template["metadata"]["labels"] | own,
+            "labels": template["metadata"]["labels"] | name_label,
             "annotations": template["metadata"].get("annotations") or {},
         },
-        "spec": template["spec"] | loading | {
+        "spec": template["spec"] | init_containers | {
             "containers": [task],
             "volumes": [*template["spec"].get("volumes", ()), *volumes],
             "restartPolicy": "Never",
@@ -124,16 +125,16 @@ def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Mani
     }
 
 
-def _with_room_for(engine: Manifest, own: Manifest) -> Manifest:
-    """Add the server's memory limit to ours; the request stays low, so that a full cluster fits."""
-    limits = dict(own.get("limits", {}))
-    theirs = engine.get("resources", {}).get("limits", {}).get("memory")
-    ours = limits.pop("memory", None)
-    if theirs and ours:
-        limits["memory"] = str(units.parse_bytes(theirs) + units.parse_bytes(ours))
-    return own | {"limits": limits}
+def _with_room_for(engine: Manifest, resources: Manifest) -> Manifest:
+    """Add the server's memory limit to the task's. The request stays low, to ease scheduling."""
+    limits = dict(resources.get("limits", {}))
+    server_limit = engine.get("resources", {}).get("limits", {}).get("memory")
+    task_limit = limits.pop("memory", None)
+    if server_limit and task_limit:
+        limits["memory"] = str(units.parse_bytes(server_limit) + units.parse_bytes(task_limit))
+    return resources | {"limits": limits}
 
 
 def _container(workload: Manifest, name: str) -> Manifest:
     containers: Sequence[Manifest] = workload["spec"]["template"]["spec"]["containers"]
-    return next((one for one in containers if one["name"] == name), containers[0])
+    return next((container for container in containers if container["name"] == name), containers[0])

@@ -12,10 +12,10 @@ from sturdis.spec import Spec
 COMPONENT = "watch"
 
 PORT = 9180
-"""Of the page."""
+"""Port of the status page."""
 
 STATE = "/var/lib/sturdis"
-"""Folder with the state and the history. The image has it, so a new volume gets its owner."""
+"""Folder for state and history. It exists in the image, so a new volume inherits its owner."""
 
 CPU, MEMORY, LIMIT = "10m", "96Mi", "256Mi"
 """Requests and memory limit."""
@@ -27,16 +27,16 @@ def name(spec: Spec) -> str:
 
 
 def arguments(spec: Spec, target: str, host: str) -> list[str]:
-    """Return the arguments of the image, for a page on `host`."""
+    """Return the arguments of `sturdis watch`, with the status page listening on `host`."""
     every = f"{units.parse_duration(spec.monitoring.watch.every):g}s"
     store = ("--archive", spec.archive.store) if spec.archive.store else ()
-    accepted = (f"--ignore={one}" for one in spec.ignore)
+    ignored = (f"--ignore={rule}" for rule in spec.ignore)
     expected = (f"--expect={statement}" for statement in spec.expect)
     options = ("--every", every, "--state", STATE, "--listen", f"{host}:{PORT}")
     watch, board = spec.monitoring.watch, spec.monitoring.board
     labels = {"--name": watch.name, "--link": watch.url, "--board": board.url}
     labelled = (f"{option}={value}" for option, value in labels.items() if value)
-    return ["watch", target, *options, *labelled, *store, *accepted, *expected]
+    return ["watch", target, *options, *labelled, *store, *ignored, *expected]
 
 
 def objects(spec: Spec) -> dict[str, Manifest]:
@@ -59,11 +59,11 @@ def _network_policy(spec: Spec) -> Manifest:
 
 
 def _deployment(spec: Spec) -> Manifest:
-    """Return the Deployment. Two watchers would tell all twice, so the old one stops first."""
+    """Return the Deployment. The old pod stops first, so that no message is sent twice."""
     selector = _selector(spec)
     labels = selector | metadata.client_label(spec) | spec.labels
-    notes = {"annotations": spec.annotations} if spec.annotations else {}
-    skipped = workload.scanner_annotations(_broken(spec))
+    annotations = {"annotations": spec.annotations} if spec.annotations else {}
+    skipped = workload.scanner_annotations(_scanner_exceptions(spec))
     return {
         "apiVersion": manifests.DEPLOYMENT.api_version,
         "kind": manifests.DEPLOYMENT.kind,
@@ -72,7 +72,7 @@ def _deployment(spec: Spec) -> Manifest:
             "replicas": 1,
             "selector": {"matchLabels": selector},
             "strategy": {"type": "Recreate"},
-            "template": {"metadata": {"labels": labels, **notes}, "spec": _pod(spec)},
+            "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec)},
         },
     }
 
@@ -81,8 +81,16 @@ def container(spec: Spec) -> Manifest:
     """Return the container, with the archiver's access to the server and to the archive."""
     target = archive.sentinels(spec) if metadata.is_replicated(spec) else archive.server(spec)
     # With a terminal, since a command that changes jobs asks first.
-    inside = ("kubectl", "-n", spec.namespace, "exec", "-it", f"deployment/{name(spec)}", "--")
-    advice = {COMMAND: shell_command(*inside, "sturdis"), POD_NAMESPACE: spec.namespace}
+    kubectl_exec = (
+        "kubectl",
+        "-n",
+        spec.namespace,
+        "exec",
+        "-it",
+        f"deployment/{name(spec)}",
+        "--",
+    )
+    advice = {COMMAND: shell_command(*kubectl_exec, "sturdis"), POD_NAMESPACE: spec.namespace}
     variables = [{"name": key, "value": value} for key, value in advice.items()]
     access = archive.environment(spec)
     urls = {"secretRef": {"name": spec.monitoring.watch.secret}}
@@ -116,8 +124,8 @@ def _pod(spec: Spec) -> Manifest:
     }
 
 
-def _broken(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the rules of scanners that it breaks on purpose, with the reasons."""
+def _scanner_exceptions(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield the checkov rules that the watcher's pod breaks on purpose, with the reasons."""
     yield "CKV_K8S_8", "Its heartbeat shows from outside that it has stopped."
     yield "CKV_K8S_9", "No Service leads to it, so readiness means nothing."
     yield workload.PULLED_ONCE

@@ -47,11 +47,11 @@ CONF = "redis.conf"
 START = "start.sh"
 PROBE = "probe.sh"
 SENTINEL = "sentinel"
-"""Name of its container, and of the container's script."""
+"""Name of the sentinel's container, and of its start script without `.sh`."""
 RESTORE = "restore.sh"
 
 ARCHIVE_PORT, RESTORE_PORT = 6390, 6391
-"""Where the archive gives data back, and where the server answers while it gets them."""
+"""The archiver's port for restores, and the server's port while it is being restored."""
 
 
 def name(spec: Spec) -> str:
@@ -123,7 +123,7 @@ KUBE_SCORE = (
     "container-security-context-user-group-id",
     "pod-networkpolicy",
 )
-"""Ignored rules of kube-score, which accepts no reasons; they are those of checkov."""
+"""Ignored kube-score rules. Its annotation takes no reasons; see `broken_rules` for them."""
 
 
 def scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -142,7 +142,7 @@ PULLED_ONCE = (
     "CKV_K8S_15",
     "Tags are fixed, and the pod must start even if the registry is down.",
 )
-"""Why images are not pulled at each start."""
+"""The exception to checkov's rule that images are pulled at each start, with its reason."""
 
 
 def broken_rules(spec: Spec) -> Iterator[tuple[str, str]]:
@@ -170,20 +170,20 @@ EXPORTER_CPU, EXPORTER_MEMORY, EXPORTER_LIMIT = "10m", "32Mi", "128Mi"
 """Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod."""
 
 EXPORTER_CPU_LIMIT = "200m"
-"""Its CPU limit where the server has one, since a quota demands that of every container."""
+"""The exporter's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
 
 START_PERIOD = 1
 """Seconds between two startup probes."""
 
 UNREADY_PROBES = 3
-"""Failed probes in a row until the pod is unready. There is no other pod for the clients."""
+"""Failed probes in a row until the pod is unready. Not 1, since clients have no other pod."""
 
 EXPORTER_DEFAULT_PORT = 9121
-"""Used if the spec says port 0, which only makes sense on a single machine."""
+"""The exporter's port in a pod if the spec has port 0 (any free port), which only `up` supports."""
 
 STEADY_SECONDS = 12
-"""Seconds for which one of several pods must be ready before the next is replaced: sentinels ask
-every 10 s which replicas there are, and soon after whether they can be promoted."""
+"""`minReadySeconds` with Sentinel. Sentinels discover replicas every 10 s, so a replaced pod can be
+promoted before the rollout takes down the next one."""
 
 CONFIG_DIGEST = "sturdis/config-digest"
 STARTUP_BUDGET = "sturdis/startup-budget"
@@ -197,15 +197,17 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
         spec: The deployment's spec.
         config: Its ConfigMap; the pod is replaced when that changes. None: the profile is plain.
     """
-    notes: dict[str, str] = {}
-    pod_notes = spec.annotations
+    annotations: dict[str, str] = {}
+    pod_annotations = spec.annotations
     if config is not None:
-        notes = {STARTUP_BUDGET: _budget_in_words(spec)} | scanner_annotations(broken_rules(spec))
-        pod_notes = {CONFIG_DIGEST: config_digest(config)} | pod_notes
+        annotations = {STARTUP_BUDGET: _budget_in_words(spec)} | scanner_annotations(
+            broken_rules(spec)
+        )
+        pod_annotations = {CONFIG_DIGEST: config_digest(config)} | pod_annotations
     return {
         "apiVersion": "apps/v1",
         "kind": "StatefulSet",
-        "metadata": metadata.meta(spec, spec.name, annotations=notes),
+        "metadata": metadata.meta(spec, spec.name, annotations=annotations),
         "spec": {
             "replicas": len(metadata.pod_numbers(spec)),
             **({"minReadySeconds": STEADY_SECONDS} if metadata.is_replicated(spec) else {}),
@@ -221,7 +223,7 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             "template": {
                 "metadata": {
                     "labels": metadata.labels(spec) | spec.labels,
-                    **({"annotations": pod_notes} if pod_notes else {}),
+                    **({"annotations": pod_annotations} if pod_annotations else {}),
                 },
                 "spec": _pod(spec, config),
             },
@@ -266,7 +268,7 @@ def _pod(spec: Spec, config: Manifest | None) -> Manifest:
 
 
 def own_volumes(spec: Spec, config: str) -> list[Manifest]:
-    """Return the volumes with the files of a server's container: its ConfigMap, and its users."""
+    """Return the volumes for the server's ConfigMap and, if needed, for its runtime files."""
     volumes: list[Manifest] = [{"name": "config", "configMap": {"name": config}}]
     if spec.access.password_secret or spec.access.tls_secret:
         # in memory, since it contains digests of passwords
@@ -306,10 +308,10 @@ def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
             yield Toleration(taint, "Exists", effect="NoExecute", toleration_seconds=seconds)
 
 
-def _cores(written: str | float) -> str:
+def _cores(quantity: str | float) -> str:
     """Return cores as the API server writes them, so that they do not show as drift."""
-    cores, rest = divmod(specs.millicores(written), 1000)
-    return f"{specs.millicores(written)}m" if rest else str(cores)
+    cores, rest = divmod(specs.millicores(quantity), 1000)
+    return f"{specs.millicores(quantity)}m" if rest else str(cores)
 
 
 def cpu_limit(spec: Spec, cores: str | float | None) -> Manifest:
@@ -370,7 +372,7 @@ def _passwords(spec: Spec) -> list[Manifest]:
 def _sentinel(spec: Spec) -> Manifest:
     """Return the container of a sentinel, whose configuration is on the server's volume."""
     period = round(liveness.PROBE_SECONDS)
-    asked = {
+    probes = {
         what: {"exec": {"command": [*_probe(spec, what)["exec"]["command"], f"{SENTINEL_PORT}"]}}
         for what in ("alive", "ready")
     }
@@ -385,8 +387,8 @@ def _sentinel(spec: Spec) -> Manifest:
             "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
         },
         "securityContext": confined(),
-        "readinessProbe": asked["ready"] | {"periodSeconds": 2, "timeoutSeconds": period},
-        "livenessProbe": asked["alive"]
+        "readinessProbe": probes["ready"] | {"periodSeconds": 2, "timeoutSeconds": period},
+        "livenessProbe": probes["alive"]
         | {"periodSeconds": period, "timeoutSeconds": period}
         | {"failureThreshold": liveness.SILENT_PROBES},
         "volumeMounts": [
@@ -399,9 +401,9 @@ def _sentinel(spec: Spec) -> Manifest:
 
 
 def restore_container(spec: Spec) -> Manifest:
-    """Return what runs before the server, in its image: an empty volume gets its data back."""
-    kept = ("image", "env", "resources", "securityContext", "volumeMounts")
-    server = {key: value for key, value in _redis(spec).items() if key in kept}
+    """Return the init container that restores an empty volume from the archive."""
+    inherited = ("image", "env", "resources", "securityContext", "volumeMounts")
+    server = {key: value for key, value in _redis(spec).items() if key in inherited}
     return {
         "name": metadata.RESTORING,
         "command": ["sh", f"{metadata.CONFIG_FOLDER}/{RESTORE}"],
@@ -413,29 +415,31 @@ def restore_container(spec: Spec) -> Manifest:
 
 def _probes(spec: Spec) -> Manifest:
     """Return the probes, which read the reply: docs/decisions/supervision.md#probes."""
-    period, answer = (
+    period, timeout = (
         round(liveness.PROBE_SECONDS),
         {"timeoutSeconds": round(liveness.PROBE_SECONDS)},
     )
     attempts = math.ceil(_budget(spec) / START_PERIOD)
-    silent = liveness.silent_probes(specs.longest_script(spec))
-    # a replica has started before it has a master to copy
-    started, ready = ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
+    liveness_failures = liveness.silent_probes(specs.longest_script(spec))
+    # A replica counts as started even while it has no master to sync from.
+    startup_check, readiness_period = (
+        ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
+    )
     return {
-        "startupProbe": _probe(spec, started)
-        | {"periodSeconds": START_PERIOD, **answer, "failureThreshold": attempts},
+        "startupProbe": _probe(spec, startup_check)
+        | {"periodSeconds": START_PERIOD, **timeout, "failureThreshold": attempts},
         "livenessProbe": _probe(spec, "alive")
-        | {"periodSeconds": period, **answer, "failureThreshold": silent},
+        | {"periodSeconds": period, **timeout, "failureThreshold": liveness_failures},
         "readinessProbe": _probe(spec, "ready")
-        | {"periodSeconds": ready, **answer, "failureThreshold": UNREADY_PROBES},
+        | {"periodSeconds": readiness_period, **timeout, "failureThreshold": UNREADY_PROBES},
     }
 
 
-def _probe(spec: Spec, what: str) -> Manifest:
+def _probe(spec: Spec, check: str) -> Manifest:
     if metadata.is_plain(spec):
-        return {"exec": {"command": plain.probe(spec, what)}}
+        return {"exec": {"command": plain.probe(spec, check)}}
     script = f"{metadata.CONFIG_FOLDER}/{PROBE}"
-    return {"exec": {"command": ["sh", script, what]}}
+    return {"exec": {"command": ["sh", script, check]}}
 
 
 def _budget(spec: Spec) -> float:
@@ -490,7 +494,7 @@ def _exporter(spec: Spec) -> Manifest:
 
 
 def confined() -> Manifest:
-    """Return a container's security context: it has no rights, and cannot change its image."""
+    """Return a container's security context: no privileges, and a read-only root file system."""
     return {
         "allowPrivilegeEscalation": False,
         "readOnlyRootFilesystem": True,
@@ -510,14 +514,14 @@ def from_secret(variable: str, secret: str, key: str, *, optional: bool = False)
 
 def _claim_templates(spec: Spec) -> Manifest:
     """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
-    named = specs.storage_class(spec)
+    class_name = specs.storage_class(spec)
     template = {
         "apiVersion": manifests.CLAIM.api_version,
         "kind": manifests.CLAIM.kind,
         "metadata": {"name": "data", "labels": metadata.selector(spec)},
         "spec": {
             "accessModes": ["ReadWriteOnce"],
-            **({"storageClassName": named} if named else {}),
+            **({"storageClassName": class_name} if class_name else {}),
             "volumeMode": "Filesystem",
             "resources": {"requests": {"storage": units.canonical_bytes(specs.storage_size(spec))}},
         },

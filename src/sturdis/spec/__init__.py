@@ -273,7 +273,7 @@ docs/decisions/persistence.md#memory-limit.
 
 
 STORAGE_FACTOR = 3
-"""Smallest volume, in maxmemory: the base, an increment as large, and the next base.
+"""Smallest volume, as a multiple of maxmemory: the AOF's base, its increment, and the next base.
 
 A rewrite starts when the file has doubled (auto-aof-rewrite-percentage 100), so this is enough for
 one if nothing is written meanwhile. Continuous writes took more:
@@ -557,7 +557,7 @@ def longest_script(spec: Spec) -> int:
 
 
 def max_loss(spec: Spec) -> int | None:
-    """Return how many seconds the archive may be behind; None: any."""
+    """Return how many seconds the archive may lag; None if there is no limit."""
     bound = spec.archive.max_loss
     return None if bound is None else int(units.parse_duration(bound))
 
@@ -585,7 +585,7 @@ def storage_class(spec: Spec) -> str | None:
 
 
 def millicores(cores: str | float) -> int:
-    """Return cores as the spec has them in thousandths, rounded up."""
+    """Convert a CPU quantity such as `250m` or 0.5 to millicores, rounded up."""
     text = str(cores)
     if text.endswith("m"):
         return int(text[:-1])

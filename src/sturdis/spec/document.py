@@ -1,4 +1,4 @@
-"""What the YAML files that users write have in common: their encoding, and the key `format`."""
+"""Reads the encoding and the `format` key, which all YAML files written by users share."""
 
 import codecs
 import re

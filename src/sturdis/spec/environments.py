@@ -36,10 +36,10 @@ SAME_EVERYWHERE: Mapping[Path, str] = {
     ("gitops", "environment"): "it selects the environment to deploy",
     (KEY,): "an environment has no environments of its own",
 }
-"""What an environment cannot change, and why."""
+"""The keys that an environment cannot override, each with the reason."""
 
 NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class"), ("archive", "keep")})
-"""Keys whose null has a meaning of its own, in an environment too."""
+"""Keys for which null in an environment is a value, instead of removing the base's value."""
 
 DESCRIPTION = (
     "Differences from the above, by environment; `--env` selects one. Mappings are merged, values "
@@ -56,7 +56,7 @@ class ValueOrigin(Struct, frozen=True):
     path: Path
     """The path in the file; that of an environment's value begins with `environments`."""
     line: int
-    """From 1; 0: it is the environment's default, and not in the file."""
+    """Line number, from 1; 0 for an environment's default, which is not in the file."""
     environment: str = ""
     """The environment; empty: the base."""
 
@@ -123,7 +123,7 @@ def _defaults(text: Text, name: str) -> Tree:
     spec = msgspec.convert(_values(text, name, default), Spec)
     try:
         is_enough = specs.storage_size(spec) >= specs.STORAGE_FACTOR * specs.maxmemory(spec)
-    except ValueError:  # reported with its line
+    except ValueError:  # an invalid quantity, which `rules` reports with its line
         return default
     return default if is_enough else {}
 
@@ -162,40 +162,40 @@ def leaves(tree: Tree, path: Path = ()) -> Iterator[tuple[Path, Any]]:
             yield (*path, key), value
 
 
-def _merged(under: Tree, over: Tree) -> dict[str, Any]:
-    both = dict(under)
-    for key, value in over.items():
-        below = both.get(key)
-        if isinstance(value, Mapping) and isinstance(below, Mapping):
-            both[key] = _merged(below, value)
+def _merged(defaults: Tree, overrides: Tree) -> dict[str, Any]:
+    merged = dict(defaults)
+    for key, value in overrides.items():
+        inherited = merged.get(key)
+        if isinstance(value, Mapping) and isinstance(inherited, Mapping):
+            merged[key] = _merged(inherited, value)
         else:
-            both[key] = value
-    return both
+            merged[key] = value
+    return merged
 
 
 def _unwritten(default: Tree, written: Tree) -> dict[str, Any]:
-    """Return the part of `default` for which nothing is written."""
-    left = {}
+    """Return the defaults that the file does not override."""
+    remaining = {}
     for key, value in default.items():
         if isinstance(value, Mapping):
-            left[key] = _unwritten(value, written.get(key, {}))
+            remaining[key] = _unwritten(value, written.get(key, {}))
         elif key not in written:
-            left[key] = value
-    return left
+            remaining[key] = value
+    return remaining
 
 
 def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, Any]:
     """Return `tree` without the values at `paths`; None: without nulls that remove a value."""
-    left = {}
+    remaining = {}
     for key, value in tree.items():
         here = (*path, key)
         if isinstance(value, Mapping):
-            left[key] = _pruned(value, paths, here)
+            remaining[key] = _pruned(value, paths, here)
         elif (
             here not in paths if paths is not None else value is not None or here in NULL_IS_A_VALUE
         ):
-            left[key] = value
-    return left
+            remaining[key] = value
+    return remaining
 
 
 def _without(tree: Tree, key: str) -> dict[str, Any]:

@@ -131,6 +131,6 @@ def _line(text: Text, deployment: Deployment, broken: Broken) -> int:
     """Return the line of the first value at fault in the file, preferring the environment's."""
     paths = (broken.path, *broken.others)
     written = filter(None, map(deployment.written, paths))
-    for _origin, path in sorted(written, key=lambda found: not found[0].environment):
+    for _origin, path in sorted(written, key=lambda entry: not entry[0].environment):
         return text.line(path)
     return text.line(paths[-1])

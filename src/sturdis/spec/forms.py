@@ -1,4 +1,4 @@
-"""The forms of values in a spec: patterns, and the types that they make."""
+"""The regular expressions and annotated types that constrain the values of a spec."""
 
 from typing import Annotated
 
@@ -37,7 +37,7 @@ ONE_WORD = "^[!-~]+$"
 """ASCII without a blank."""
 
 WEB_ADDRESS = '^https?://[!"$-~]+$'
-"""An address without a blank and without a fragment, to which an alert adds its own."""
+"""An HTTP URL without spaces. It has no fragment, since alerts append their own."""
 
 BUCKET_ADDRESS = "^(s3|az|gs)://[a-z0-9][-.a-z0-9]{1,61}[a-z0-9](/[!-~]*)?$"
 """A bucket, as S3 names it, and a prefix."""
@@ -46,7 +46,7 @@ AGE_RECIPIENT = "^age1[ac-hj-np-z02-9]{58}$"
 """A public key of `age-keygen`."""
 
 DURATION = "^[+]?[.0-9P][ ,.:0-9A-Za-z]{0,62}$"
-"""The outline of a duration; `units.parse_duration` decides the rest."""
+"""A loose pattern for durations; `units.parse_duration` does the exact validation."""
 
 DAYS = "^[1-9][0-9]{0,3}d$"
 """The durations that every release accepts for `archive.keep`: 30d."""
@@ -69,7 +69,7 @@ CPU = r"^([1-9][0-9]{0,6}m|[0-9]{1,4}(\.[0-9]{1,3})?)$"
 """Cores as Kubernetes writes them, to a thousandth: 250m, 0.5, 2."""
 
 Cores = Annotated[str, Meta(pattern=CPU)] | Annotated[float, Meta(ge=0.001, le=MOST_CORES)]
-"""A share of the processor for `millicores`."""
+"""A CPU quantity for `millicores`."""
 
 _LABEL = "[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?"
 

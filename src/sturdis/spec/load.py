@@ -17,10 +17,10 @@ SPEC_FILE = "sturdis.yaml"
 """The spec in the current folder, which is read by default."""
 
 SHORT_SPEC_FILE = "sturdis.yml"
-"""Its other name."""
+"""Alternative name of the default spec file."""
 
 SPEC_VARIABLE = "STURDIS_SPEC"
-"""Variable with the path of the spec, for a whole shell."""
+"""Environment variable with the path of the spec."""
 
 
 def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
@@ -49,9 +49,9 @@ def load_with_retention(
     path = path or _from_environment() or _in_this_folder()
     if path is None and environment is None:
         return Spec(), None  # the usual case, without importing YAML
-    found = load_spec_file(path).deployment(environment)
-    keep = found.spec.archive.keep if found.written(("archive", "keep")) else None
-    return found.spec, None if keep is None else parse_duration(keep)
+    deployment = load_spec_file(path).deployment(environment)
+    keep = deployment.spec.archive.keep if deployment.written(("archive", "keep")) else None
+    return deployment.spec, None if keep is None else parse_duration(keep)
 
 
 STDIN = "-"
@@ -90,15 +90,15 @@ def duplicate_warning() -> str:
 
 def _in_this_folder() -> Path | None:
     """Return the spec in the current folder, under either name; a broken link counts."""
-    found = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
-    if len(found) > 1 and _read_text(found[0]) != _read_text(found[1]):
+    paths = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
+    if len(paths) > 1 and _read_text(paths[0]) != _read_text(paths[1]):
         raise SpecError(
             "spec.invalid",
             f"both {SPEC_FILE} and {SHORT_SPEC_FILE} are in this folder",
             why="they differ, and either may be the spec that you mean",
             do=f"remove one of them, or choose: --spec {SPEC_FILE}, or {SPEC_VARIABLE}={SPEC_FILE}",
         )
-    return found[0] if found else None
+    return paths[0] if paths else None
 
 
 def _read_text(path: Path) -> str:
@@ -119,8 +119,8 @@ def _read_text(path: Path) -> str:
 
 
 def _from_environment() -> Path | None:
-    named = os.environ.get(SPEC_VARIABLE)
-    return Path(named) if named else None
+    path = os.environ.get(SPEC_VARIABLE)
+    return Path(path) if path else None
 
 
 def _unreadable(path: Path, why: str) -> SpecError:

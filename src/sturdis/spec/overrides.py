@@ -8,7 +8,7 @@ import msgspec
 from sturdis.spec import Section, Spec
 
 Settings = Mapping[str, Any]
-"""Dotted key to value, as JSON has it. A mapping such as `labels` is one value."""
+"""Maps dotted keys to JSON values. A mapping such as `labels` is one value."""
 
 
 def settings(spec: Spec) -> Settings:
@@ -36,10 +36,10 @@ def nested(flat: Settings) -> dict[str, Any]:
     tree: dict[str, Any] = {}
     for key, value in flat.items():
         *sections, last = key.split(".")
-        place = tree
+        parent = tree
         for section in sections:
-            place = place.setdefault(section, {})
-        place[last] = value
+            parent = parent.setdefault(section, {})
+        parent[last] = value
     return tree
 
 

@@ -46,7 +46,8 @@ docs/decisions/persistence.md#memory-limit.
 """
 
 LONGEST_ARCHIVED = 46
-"""Longest name of an archived deployment: that of a CronJob has 52 letters, and ends in -proof."""
+"""Longest name of a deployment with an archive. Its CronJob adds `-proof`, and may have at most 52
+characters."""
 
 KUBERNETES_OWN = ("kube-system", "kube-public", "kube-node-lease")
 """Namespaces of Kubernetes' own components."""
@@ -132,20 +133,20 @@ def _memory(spec: Spec) -> Iterator[Broken]:
 
 def _storage(spec: Spec) -> Iterator[Broken]:
     size, data = storage_size(spec), maxmemory(spec)
-    least, more = data * STORAGE_FACTOR, ""
+    minimum, extra_need = data * STORAGE_FACTOR, ""
     if spec.topology == "sentinel":
-        least, more = 2 * least, ", beside the data of a former master"
-    if size < least:
+        minimum, extra_need = 2 * minimum, ", beside the data of a former master"
+    if size < minimum:
         yield Broken(
             SIZE,
             f"{units.human_bytes(size)} is too small for a maxmemory of {units.human_bytes(data)}: "
-            f"the base, an increment and the next base must fit on it together{more}; use at least "
-            f"{_whole(least)}",
+            f"the base, an increment and the next base must fit on it together{extra_need}; "
+            f"use at least {_rounded_up(minimum)}",
             (MAXMEMORY, LIMIT),
         )
 
 
-def _whole(count: int) -> str:
+def _rounded_up(count: int) -> str:
     """Return `count` bytes as a quantity, rounded up to whole Mi or Gi."""
     for unit, step in (("Gi", 1 << 30), ("Mi", 1 << 20)):
         if count > step:
@@ -215,7 +216,7 @@ def _archive(spec: Spec) -> Iterator[Broken]:
     if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
         what = f"with archive.store it may have {LONGEST_ARCHIVED} letters: a job is named after it"
         yield Broken(("name",), what, (("archive", "store"),))
-    of_the_store = {
+    store_keys = {
         "secret": spec.archive.secret,
         "serviceAccount": spec.archive.service_account,
         "region": spec.archive.region,
@@ -224,7 +225,7 @@ def _archive(spec: Spec) -> Iterator[Broken]:
         "keySecret": spec.archive.key_secret,
     }
     is_s3 = (spec.archive.store or "").startswith("s3:")
-    for key, value in of_the_store.items():
+    for key, value in store_keys.items():
         if value and not spec.archive.store:
             yield Broken(("archive", key), "it means nothing without store: s3://BUCKET/PREFIX")
         elif value and key in ("region", "endpoint", "caSecret") and not is_s3:
@@ -236,20 +237,20 @@ def _archive(spec: Spec) -> Iterator[Broken]:
 
 
 def _durations(spec: Spec) -> Iterator[Broken]:
-    for path, written, least, most in (
+    for path, duration, minimum, maximum in (
         (("archive", "keep"), spec.archive.keep, "1d", "9999d"),
         (("archive", "maxLoss"), spec.archive.max_loss, "5s", "999s"),
         (("monitoring", "watch", "every"), spec.monitoring.watch.every, "1s", "1d"),
     ):
-        if written is None:
+        if duration is None:
             continue
         try:
-            seconds = units.parse_duration(written)
+            seconds = units.parse_duration(duration)
         except ValueError as error:
             yield Broken(path, str(error))
             continue
-        if not units.parse_duration(least) <= seconds <= units.parse_duration(most):
-            yield Broken(path, f"{written} is out of range: use {least} to {most}")
+        if not units.parse_duration(minimum) <= seconds <= units.parse_duration(maximum):
+            yield Broken(path, f"{duration} is out of range: use {minimum} to {maximum}")
 
 
 def _monitoring(spec: Spec) -> Iterator[Broken]:
@@ -260,12 +261,12 @@ def _monitoring(spec: Spec) -> Iterator[Broken]:
     if spec.monitoring.watch.secret and spec.tools.image is None:
         what = "it needs tools.image: the image of Sturdis that watches (docs/install.md)"
         yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
-    seen = set()
+    listed = set()
     for position, queue in enumerate(spec.monitoring.queues):
-        if queue in seen:
+        if queue in listed:
             what = f'"{units.shortened(queue)}" is repeated'
             yield Broken(("monitoring", "queues", position), what)
-        seen.add(queue)
+        listed.add(queue)
 
 
 def _board(board: Board) -> Iterator[Broken]:
@@ -279,7 +280,7 @@ def _board(board: Board) -> Iterator[Broken]:
 
 
 AFFINITIES = ("nodeAffinity", "podAffinity", "podAntiAffinity")
-"""What an affinity may contain (Kubernetes API, Affinity)."""
+"""The valid keys of an affinity (Kubernetes API, Affinity)."""
 
 
 def _pod(spec: Spec) -> Iterator[Broken]:

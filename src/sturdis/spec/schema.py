@@ -16,11 +16,11 @@ from sturdis.spec import Spec, environments, forms, yaml_lines
 from sturdis.spec.yaml_lines import Path, Problem, Text
 
 NO_OTHER_POLICY = ": with any other policy the server may delete BullMQ's jobs and locks"
-"""From BullMQ, Going to production."""
+"""Hint for a policy other than noeviction; see BullMQ, Going to production."""
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 IDENTIFIER = "urn:sturdis:spec"
-"""A name, not an address to fetch."""
+"""The schema's `$id`. It is a URN, so that validators do not try to fetch it."""
 
 SECRETS = (("passwordSecret",), ("secret",))
 """Ends of the paths whose values name a Secret."""
@@ -29,7 +29,7 @@ DURATIONS: Mapping[Path, str] = {("archive", "keep"): "d", ("archive", "maxLoss"
 """Ends of the paths whose values are durations, with their usual unit."""
 
 MOST_PROBLEMS = 20
-"""Problems that are reported at once."""
+"""Maximum number of problems in one error message."""
 
 EXPECTED: Mapping[str, str] = {
     forms.SHORT_NAME: "lower-case letters, digits and hyphens, starting with a letter, at most 52 "
@@ -49,7 +49,7 @@ EXPECTED: Mapping[str, str] = {
     forms.AGE_RECIPIENT: "a public key, age1…, as `age-keygen -y FILE` prints it",
     forms.WEB_ADDRESS: "an address such as https://example.com/operations, without a #",
 }
-"""What each pattern means."""
+"""The description of each pattern, for error messages."""
 
 
 def schema() -> dict[str, Any]:
@@ -59,18 +59,18 @@ def schema() -> dict[str, Any]:
 
 
 def problems(text: Text) -> list[Problem]:
-    """Return every value with an invalid form."""
+    """Return a problem for each key or value that does not match the schema."""
     has_environments = isinstance(text.plain, dict) and environments.KEY in text.plain
     kind = environments.whole() if has_environments else Spec  # `whole` takes 4 ms
     try:
         msgspec.convert(text.plain, kind)
     except msgspec.ValidationError as refusal:
-        found = sorted(islice(_all(text), MOST_PROBLEMS))
-        return found or _missed_by_schema(text) or [Problem(1, str(refusal))]
+        violations = sorted(islice(_schema_violations(text), MOST_PROBLEMS))
+        return violations or _missed_by_schema(text) or [Problem(1, str(refusal))]
     return []
 
 
-def _all(text: Text) -> Iterator[Problem]:
+def _schema_violations(text: Text) -> Iterator[Problem]:
     import jsonschema_rs
 
     kinds = jsonschema_rs.ValidationErrorKind
@@ -82,16 +82,18 @@ def _all(text: Text) -> Iterator[Problem]:
         elif isinstance(error.kind, kinds.PropertyNames):
             refused: Any = error.kind.error
             key, form = str(refused.instance), refused.kind.pattern
-            what = f"{_place(path)}{_shown(key)} is not a valid name: {EXPECTED[form]}"
+            what = f"{_path_prefix(path)}{_shown(key)} is not a valid name: {EXPECTED[form]}"
             yield Problem(text.line((*path, key), key=True), what)
         else:
-            yield Problem(text.line(path), _place(path) + _wrong_value(text.plain, path, error))
+            yield Problem(
+                text.line(path), _path_prefix(path) + _wrong_value(text.plain, path, error)
+            )
 
 
 def _missed_by_schema(text: Text) -> list[Problem]:
     """Return numbers such as 9121.0, which are whole for a JSON Schema but not for msgspec."""
     return [
-        Problem(text.line(path), f"{_place(path)}{value} is not written as a whole number")
+        Problem(text.line(path), f"{_path_prefix(path)}{value} is not written as a whole number")
         for path, value in environments.leaves(text.plain)
         if isinstance(value, float)
     ]
@@ -100,9 +102,9 @@ def _missed_by_schema(text: Text) -> list[Problem]:
 def _unknown_key(path: Path, key: str) -> str:
     if path[:1] == (environments.KEY,) and (*path[2:], key) in environments.SAME_EVERYWHERE:
         why = environments.SAME_EVERYWHERE[(*path[2:], key)]
-        return f'{_place(path)}"{key}" cannot differ between environments: {why}'
+        return f'{_path_prefix(path)}"{key}" cannot differ between environments: {why}'
     known = sorted(_schema_at(path)["properties"])
-    return f"{_place(path)}unknown key {_shown(key)}; {errors.did_you_mean(key, known)}"
+    return f"{_path_prefix(path)}unknown key {_shown(key)}; {errors.did_you_mean(key, known)}"
 
 
 def _schema_at(path: Path) -> Mapping[str, Any]:
@@ -120,7 +122,7 @@ def _schema_at(path: Path) -> Mapping[str, Any]:
 
 
 def _wrong_value(plain: object, path: Path, error: Any) -> str:
-    value = _at(plain, path)
+    value = _value_at(plain, path)
     wanted = error.kind.types if error.kind.name == "type" else ()
     if not path:
         return f"{_message(error, value)}: a spec is keys and values, such as name: redis"
@@ -133,7 +135,7 @@ def _wrong_value(plain: object, path: Path, error: Any) -> str:
         hint = "YAML reads a bare yes, no, on or off as true or false: quote the word"
         return f"{_message(error, value)}; {hint}"
     if _takes_quantity(_schema_at(path)):
-        return _no_quantity(value)
+        return _quantity_error(value)
     return _message(error, value) + _hint(path, value, wanted)
 
 
@@ -160,7 +162,7 @@ def _message(error: Any, value: object) -> str:
     return str(error.message).replace(_VALUE, _shown(value))
 
 
-def _no_quantity(value: Any) -> str:
+def _quantity_error(value: Any) -> str:
     try:
         units.parse_bytes(value)
     except ValueError as error:
@@ -175,13 +177,13 @@ def _shown(value: object) -> str:
     return units.shortened(re.sub(r"://[^/]*@", "://…@", shown))  # it may contain a password
 
 
-def _at(plain: Any, path: Path) -> Any:
+def _value_at(plain: Any, path: Path) -> Any:
     for part in path:
         plain = plain[part]
     return plain
 
 
-def _place(path: Path) -> str:
+def _path_prefix(path: Path) -> str:
     return f"{yaml_lines.dotted(path)}: " if path else ""
 
 

@@ -51,8 +51,8 @@ class Text(Struct, frozen=True, dict=True):
         """Return the line, from 1, of the value at `path` or its key, or of the enclosing value."""
         for length in range(len(path), 0, -1):
             if path[:length] in self._lines:
-                of_key, of_value = self._lines[path[:length]]
-                return of_key if key and length == len(path) else of_value
+                key_line, value_line = self._lines[path[:length]]
+                return key_line if key and length == len(path) else value_line
         return _first_line(self.node) if self.node else 1
 
     @cached_property
@@ -108,7 +108,7 @@ def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
 
 
 def _pasting_problem(text: str, up_to_line: int) -> Problem | None:
-    """Return what a copy from a web page left in a text, where YAML reports only the effect."""
+    """Detect a code fence or no-break space from pasting, for which YAML's error is obscure."""
     for number, line in enumerate(text.split("\n")[:up_to_line], start=1):
         if line.lstrip("\ufeff ").startswith("```"):
             return Problem(number, "``` is the code fence of Markdown, not YAML: remove the line")
@@ -118,11 +118,11 @@ def _pasting_problem(text: str, up_to_line: int) -> Problem | None:
 
 
 class _AliasError(yaml.MarkedYAMLError):
-    """A value that is written elsewhere."""
+    """The text has a YAML alias (`*name`), which is not supported."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Ends at what makes parsing costly: aliases, or deep nesting."""
+    """Rejects aliases and deep nesting, which could make parsing very slow."""
 
     _depth = 0
 
@@ -149,17 +149,17 @@ def _node_problems(node: yaml.Node) -> Iterator[Problem]:
         yield Problem(_first_line(node), what)
     if not isinstance(node, yaml.MappingNode):
         return
-    seen: dict[str, int] = {}
+    first_lines: dict[str, int] = {}
     for key, value in node.value:
         line = _first_line(key)
         if what := _key_problem(key):
             yield Problem(line, what)
-        elif key.value in seen:
+        elif key.value in first_lines:
             yield Problem(
-                line, f'"{key.value}" is repeated; it is already in line {seen[key.value]}'
+                line, f'"{key.value}" is repeated; it is already in line {first_lines[key.value]}'
             )
         else:
-            seen[key.value] = line
+            first_lines[key.value] = line
         yield from _node_problems(value)
 
 

@@ -31,7 +31,8 @@ LIMIT, MAXMEMORY, SIZE = 1_234_567_891, 612_745_679, 9_876_543_211
 CPU, CPU_LIMIT = "4091m", "4093m"
 LONGEST_SCRIPT, LOST_NODE = 7_364_519, 8_475_621
 THRESHOLDS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
-"""Markers of numbers. What is derived from them is below every cap, and so a marker too."""
+"""Unique numbers that stand for Helm values in the rendered text. Numbers derived from them stay
+below every cap, so they are unique too."""
 
 _START_SECONDS = math.ceil(liveness.start_budget(MAXMEMORY))
 
@@ -76,7 +77,7 @@ PLACEMENT = {
     "affinity": {"<<value:affinity>>": ""},
     "imagePullSecrets": [{"name": "<<value:imagePullSecrets>>"}],
 }
-"""Markers of a pod's fields that are no scalars."""
+"""Markers for the pod fields that are lists or mappings."""
 
 OPTIONAL_OBJECTS = {
     "servicemonitor.yaml": "serviceMonitor",
@@ -86,8 +87,10 @@ OPTIONAL_OBJECTS = {
 
 
 def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
-    """Return the spec with a marker for each value. Specs that it makes equal share a template."""
-    server, tools, proxy = ("@" * (f"{one}Digest" in on) for one in ("server", "tools", "proxy"))
+    """Return the spec with a marker for each Helm value. Equal results share a template."""
+    server, tools, proxy = (
+        "@" * (f"{image}Digest" in on) for image in ("server", "tools", "proxy")
+    )
     has_password = "passwordSecret" in on or metadata.is_replicated(spec)
     secret = "<<value:passwordSecret>>" if has_password else None
     pod = Pod(
@@ -128,7 +131,7 @@ def template(spec: Spec) -> str:
     for name, manifest in rendered[frozenset()].items():
         if manifest["kind"] == NAMESPACE.kind:
             continue
-        texts = _texts({variant: found[name] for variant, found in rendered.items()}, spec)
+        texts = _texts({variant: by_file[name] for variant, by_file in rendered.items()}, spec)
         document = ["---", *variants.merge(texts, _fill)]
         switch = OPTIONAL_OBJECTS.get(name)
         lines += [f"{{{{- if .{switch} }}}}", *document, "{{- end }}"] if switch else document
@@ -136,7 +139,7 @@ def template(spec: Spec) -> str:
 
 
 def _switches(spec: Spec) -> Iterator[str]:
-    """Yield the fields whose truth changes the structure of the objects."""
+    """Yield the template fields that add or remove parts of the objects when they are set."""
     yield from ("cpuLimit", "affinity", "serverDigest", "lostNodeSeconds")
     if not metadata.is_replicated(spec):
         yield "passwordSecret"
@@ -172,7 +175,7 @@ def _text(manifest: Manifest, spec: Spec) -> str:
 def _unwrapped(conf: str, spec: Spec) -> str:
     """Return redis.conf with the comment on maxmemory on one line."""
     directives = redis_conf.directives(marked(spec), redis_conf.ServerSetup("", "", 0))
-    directive = next(one for one in directives if one.name == "maxmemory")
+    directive = next(candidate for candidate in directives if candidate.name == "maxmemory")
     wrapped = str(directive).partition("# Source:")[0]
     return conf.replace(wrapped, f"# {directive.reason}\n")
 
@@ -180,14 +183,14 @@ def _unwrapped(conf: str, spec: Spec) -> str:
 def _fill(line: str) -> str:
     """Return a line of YAML as template text."""
     line = _NUMBER.sub(lambda number: NUMBERS[number[0]], line)
-    if found := _OPTIONAL.fullmatch(line):
-        return f"{{{{- with .{found[2]} }}}}\n{found[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
-    if found := _ITEMS.fullmatch(line):
-        return f"{{{{- range .{found[2]} }}}}\n{found[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
-    if found := _COMMENT.fullmatch(line):
-        fields = " ".join(f".{field}" for field in _FIELD.findall(found[2]))
-        text = f'printf "{_FIELD.sub("%s", found[2])}" {fields}'
-        return f'{found[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{found[1]}" }}}}'
+    if match := _OPTIONAL.fullmatch(line):
+        return f"{{{{- with .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
+    if match := _ITEMS.fullmatch(line):
+        return f"{{{{- range .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
+    if match := _COMMENT.fullmatch(line):
+        fields = " ".join(f".{field}" for field in _FIELD.findall(match[2]))
+        text = f'printf "{_FIELD.sub("%s", match[2])}" {fields}'
+        return f'{match[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{match[1]}" }}}}'
     line = _FIELD.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
     # A following `{{-` would trim white space that a script or a blank line has.
     return line if line and not line[-1].isspace() else f'{line}{{{{ "" }}}}'

@@ -23,27 +23,30 @@ KEYS = (
     "monitoring.thresholds.waitingJobs",
     "failover.longestScriptSeconds",
 )  # fmt: skip
-"""The values. Each has the name and the meaning of a key of the spec."""
+"""The chart's values. Each has the name and the meaning of a key of the spec."""
 
 NEVER_NULL = (*IMAGES, "access.passwordSecret")
 """Values that cannot be unset: that would open the server, or remove a workload."""
 
 DIALECT = "http://json-schema.org/draft-07/schema#"
-"""The newest that every Helm 3 reads."""
+"""The newest JSON Schema draft that every Helm 3 reads."""
 
 Schema = dict[str, Any]
 
 
 def defaults(spec: Spec) -> overrides.Settings:
-    """Return what each value is unless it is given."""
-    found = {**overrides.settings(objects.closed(spec)), "engine.image": specs.engine_image(spec)}
-    return {key: found[key] for key in KEYS}
+    """Return the default of each Helm value, which is the spec's setting."""
+    settings = {
+        **overrides.settings(objects.closed(spec)),
+        "engine.image": specs.engine_image(spec),
+    }
+    return {key: settings[key] for key in KEYS}
 
 
 def schema() -> Schema:
-    """Return values.schema.json, which has the forms of the spec and refuses other keys."""
+    """Return values.schema.json, which has the spec's constraints and refuses other keys."""
     whole = msgspec.json.schema(Spec)
-    root = _only(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
+    root = _section_schema(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
     root["properties"] |= {
         "environment": {"type": ["string", "integer"], "description": "Environment of the spec."},
         "global": {"type": "object", "description": "Helm passes it to every subchart; unused."},
@@ -64,21 +67,21 @@ def _inlined(node: Any, definitions: Schema) -> Any:
     return {key: _inlined(node[key], definitions) for key in kept}
 
 
-def _only(section: Schema, prefix: str) -> Schema:
+def _section_schema(section: Schema, prefix: str) -> Schema:
     """Return the schema of a section with only those keys that are values."""
     properties = {}
     for name, schema in section["properties"].items():
         key = f"{prefix}{name}"
         if key in KEYS:
-            properties[name] = _of_value(key, schema)
+            properties[name] = _value_schema(key, schema)
         elif any(value.startswith(f"{key}.") for value in KEYS):
-            properties[name] = _only(schema, f"{key}.")
+            properties[name] = _section_schema(schema, f"{key}.")
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
 
-def _of_value(key: str, schema: Schema) -> Schema:
+def _value_schema(key: str, schema: Schema) -> Schema:
     if key in NEVER_NULL and "anyOf" in schema:
-        (form,) = (one for one in schema.pop("anyOf") if one != {"type": "null"})
+        (form,) = (branch for branch in schema.pop("anyOf") if branch != {"type": "null"})
         return {**schema, **form}
     if key == "pod.affinity":
         known = {name: {"type": "object"} for name in rules.AFFINITIES}

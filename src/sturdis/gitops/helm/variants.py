@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 Variant = frozenset[str]
-"""The switches that are on."""
+"""A combination of boolean template fields (switches), as the set of those that are true."""
 
 Line = tuple[str, frozenset[Variant]]
 """A line, and the variants that have it."""
@@ -21,16 +21,16 @@ def merge(texts: Mapping[Variant, str], fill: Callable[[str], str]) -> Iterator[
     """Yield the lines of a template that prints the text of whichever variant is chosen.
 
     Args:
-        texts: The text for every combination of the switches, which are fields of the dot.
+        texts: The text for every combination of the switches, which are template fields.
         fill: Turns a line of text into template text, which must not end in white space.
     """
-    everywhere = frozenset(texts)
+    all_variants = frozenset(texts)
     for having, lines in itertools.groupby(_aligned(texts), key=lambda line: line[1]):
         filled = [fill(text) for text, _having in lines]
-        if having == everywhere:
+        if having == all_variants:
             yield from filled
         else:
-            yield from (f"{{{{- if {_condition(having, everywhere)} }}}}", *filled, "{{- end }}")
+            yield from (f"{{{{- if {_condition(having, all_variants)} }}}}", *filled, "{{- end }}")
 
 
 def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
@@ -44,19 +44,22 @@ def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
             if tag == "equal":
                 merged += [(line, others | having) for line, others in before[start:end]]
             else:
-                merged += [*before[start:end], *((one, having) for one in lines[new_start:new_end])]
+                merged += [
+                    *before[start:end],
+                    *((added, having) for added in lines[new_start:new_end]),
+                ]
     return merged
 
 
-def _condition(having: frozenset[Variant], everywhere: frozenset[Variant]) -> str:
-    """Return an expression that holds for these variants, of the switches that matter."""
+def _condition(having: frozenset[Variant], all_variants: frozenset[Variant]) -> str:
+    """Return a Go template condition that is true for exactly the variants in `having`."""
     relevant = [
         switch
-        for switch in sorted({switch for variant in everywhere for switch in variant})
+        for switch in sorted({switch for variant in all_variants for switch in variant})
         if any(variant ^ {switch} not in having for variant in having)
     ]
     terms = {
-        _joined("and", [f".{one}" if one in variant else f"(not .{one})" for one in relevant])
+        _joined("and", [f".{name}" if name in variant else f"(not .{name})" for name in relevant])
         for variant in having
     }
     return _joined("or", sorted(terms))
