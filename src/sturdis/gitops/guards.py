@@ -125,9 +125,11 @@ def _server(stateful_set: Manifest | None) -> _Server | None:
     try:
         meta, pod = stateful_set["metadata"], stateful_set["spec"]["template"]["spec"]
         templates = stateful_set["spec"].get("volumeClaimTemplates", ())
-        claims = [f"{one['metadata']['name']}-{meta['name']}-0" for one in templates]
-        mounted = (one.get("persistentVolumeClaim") for one in pod.get("volumes", ()))
-        claims += [one["claimName"] for one in mounted if one]
+        claims = [f"{template['metadata']['name']}-{meta['name']}-0" for template in templates]
+        for volume in pod.get("volumes", ()):
+            if source := volume.get("persistentVolumeClaim"):
+                claims += [source["claimName"]]
+        init_containers = [container["name"] for container in pod.get("initContainers", ())]
         return _Server(
             place=f"{meta['namespace']}/{meta['name']}",
             claim=claims[0],
@@ -135,9 +137,7 @@ def _server(stateful_set: Manifest | None) -> _Server | None:
             image=str(pod["containers"][0]["image"]),
             has_sentinels=hand_over.has_sentinels(stateful_set),
             is_plain=not workload.has_start_script(stateful_set),
-            is_archived=any(
-                one["name"] == metadata.RESTORING for one in pod.get("initContainers", ())
-            ),
+            is_archived=metadata.RESTORING in init_containers,
         )
     except earlier.UNREADABLE:
         return None

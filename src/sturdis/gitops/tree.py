@@ -271,9 +271,9 @@ def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ..
         overlay = f"{root}/overlays/{name}"
         if f"{overlay}/{KUSTOMIZATION}" in found:
             existing.append((deployment.spec, found.get(f"{overlay}/{POLICY}", base)))
-    warnings = (
-        warning for spec, text in existing for warning in narrowing_warnings(spec, _read(text))
-    )
+    warnings: list[str] = []
+    for spec, text in existing:
+        warnings += narrowing_warnings(spec, _read(text))
     return tuple(dict.fromkeys(warnings))
 
 
@@ -369,7 +369,8 @@ def _moves(
     notes: list[str] = []
     for name, move in server_moves(sums_path.rpartition("/")[0], existing, wanted):
         reasons = problems if move.verdict is MoveVerdict.FORBIDDEN else notes
-        reasons += [f"{name}: {move.why}"] if move.why else []
+        if move.why:
+            reasons.append(f"{name}: {move.why}")
     return tuple(problems), tuple(notes)
 
 

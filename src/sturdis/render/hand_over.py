@@ -75,9 +75,13 @@ def hands_over(pod: Manifest) -> bool:
 
 def secret_of(stateful_set: Manifest) -> str | None:
     """Return the Secret with the password by which a StatefulSet's servers copy each other."""
-    variables = (one for part in _containers(stateful_set) for one in part.get("env") or ())
-    sources = (one.get("valueFrom") or {} for one in variables if one["name"] == STURDIS.variable)
-    return next(((source.get("secretKeyRef") or {}).get("name") for source in sources), None)
+    for container in _containers(stateful_set):
+        for variable in container.get("env") or ():
+            if variable["name"] == STURDIS.variable:
+                source = variable.get("valueFrom") or {}
+                reference: dict[str, str] = source.get("secretKeyRef") or {}
+                return reference.get("name")
+    return None
 
 
 def sentinel_clients_warning(spec: Spec) -> str:

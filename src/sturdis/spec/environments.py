@@ -191,9 +191,10 @@ def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, A
         here = (*path, key)
         if isinstance(value, Mapping):
             remaining[key] = _pruned(value, paths, here)
-        elif (
-            here not in paths if paths is not None else value is not None or here in NULL_IS_A_VALUE
-        ):
+        elif paths is None:
+            if value is not None or here in NULL_IS_A_VALUE:
+                remaining[key] = value
+        elif here not in paths:
             remaining[key] = value
     return remaining
 
