@@ -82,8 +82,7 @@ def apply(
         start = time.monotonic()
         plan.execute(planned, live, done)
         if seconds is None:
-            seconds = liveness.start_budget(specs.maxmemory(wanted)) + progress.SPARE_SECONDS
-            seconds *= len(metadata.pod_numbers(wanted))  # they roll one by one
+            seconds = _rollout_seconds(wanted)
         if seconds:
             _wait(live, seconds, waiting)
             _wait_for_group(live)
@@ -127,6 +126,12 @@ def prepare(
         start = time.monotonic()
         plan.execute(planned, live, done)
         return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
+
+
+def _rollout_seconds(spec: Spec) -> float:
+    """Return the default time limit of a rollout, which replaces the pods one by one."""
+    per_pod = liveness.start_budget(specs.maxmemory(spec)) + progress.SPARE_SECONDS
+    return per_pod * len(metadata.pod_numbers(spec))
 
 
 def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
