@@ -12,33 +12,33 @@ class Trait(Enum):
     """A property of a finding that ranking, suppression or `watch` depends on."""
 
     RISK = auto()
-    """Unless it is critical, it neither stops jobs nor has deleted any."""
+    """The finding warns of future harm. It counts as a current problem only if critical."""
     SETTING = auto()
-    """It is about configuration. Only these are standing risks to `watch`."""
+    """The finding is about configuration. `watch` treats only these as standing risks."""
     LOST_JOBS = auto()
-    """It shows that the server has lost jobs."""
+    """The finding shows that the server has lost jobs."""
     STOPS_WRITES = auto()
     """No worker can fetch or complete a job on this server."""
     BLAMES_WORKERS = auto()
-    """It is left out while the server refuses writes, since the workers are not at fault."""
+    """Suppressed while the server refuses writes, since the workers are not at fault."""
     ONLY_DELAYS = auto()
     """The queue has workers, and the only harm is that jobs wait."""
     EXPLAINS_FAILURES = auto()
-    """It says why jobs fail, so no general finding about failed jobs is added."""
+    """The finding says why jobs fail, so the generic `jobs.failed` is not added."""
     FAILS_JOBS = auto()
-    """Its jobs may have failed before `watch` first saw it."""
+    """Jobs may already have failed before the round in which `watch` detects the finding."""
     CRASH_SYMPTOM = auto()
-    """`watch` leaves it out while workers crash in a loop."""
+    """`watch` suppresses the finding while workers crash in a loop."""
     CURED_BY_FETCH = auto()
-    """`watch` calls it resolved only once a worker has fetched a job."""
+    """`watch` resolves the finding only once a worker has fetched a job."""
     CURED_BY_COMPLETION = auto()
-    """`watch` calls it resolved only once a job has completed."""
+    """`watch` resolves the finding only once a job has completed."""
     NEEDS_ALL_QUEUES = auto()
-    """It is about the server, but its evidence is in the keys of all queues."""
+    """A server-wide finding that can only be ruled out by reading all queues."""
     NEEDS_ALL_KEYS = auto()
-    """A sample of the keys cannot rule it out."""
+    """Only a scan of all keys can rule the finding out, not a sample."""
     NEEDS_WHOLE_LISTS = auto()
-    """It can be ruled out only if the queue's lists were read to their ends."""
+    """Only reading the queue's lists to their ends can rule the finding out."""
 
 
 class Entry:

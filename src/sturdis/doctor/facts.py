@@ -38,16 +38,16 @@ class Client(Struct, frozen=True):
     idle: int
     """Seconds since its last command."""
     command: str
-    """The last one, or the one that it blocks in; in lower case."""
+    """The connection's last or currently blocking command, in lower case."""
     flags: str
     library: str
     """Name of its client library, if it reported one."""
     pending: int
     """Bytes of unread replies."""
     db: int | None = None
-    """Its database; None: that of `doctor`'s own connection."""
+    """The selected database; None if it is the one that `doctor` is connected to."""
     age: int | None = None
-    """Seconds since it was opened; None: not known."""
+    """Seconds since it was opened; None if unknown."""
     queued: int = 0
     """Bytes of commands that it has sent, and that the server has not yet run."""
     is_anonymous_resp3: bool = False
@@ -60,12 +60,12 @@ class Client(Struct, frozen=True):
 
     @property
     def has_fetched(self) -> bool:
-        """Whether its last command is one in which workers wait for jobs."""
+        """Whether the last command is a worker's blocking read, such as BZPOPMIN."""
         return self.command in WORKERS_WAIT_IN
 
     @property
     def is_nameless_worker(self) -> bool:
-        """Whether it waits for jobs as workers do, without the name of a queue."""
+        """Whether the connection blocks like a worker's, but has no name to identify its queue."""
         return self.blocks and self.has_fetched and not self.name
 
     @property
@@ -75,34 +75,34 @@ class Client(Struct, frozen=True):
 
 
 class Reconnect(Struct, frozen=True):
-    """A worker's connection that was seen to replace one that was cut in its first read."""
+    """A worker's blocking connection whose predecessor was closed during its first read."""
 
     client: Client
     seconds: float
-    """Time between the openings of the two."""
+    """Time from the opening of the old connection to that of the new one."""
 
 
 class QueueSample(QueueSnapshot, frozen=True):
-    """One sample of a queue. Ids come from the jobs that were sampled, never from all."""
+    """A queue's snapshot plus checks of a sample of its jobs. The sets of ids are partial."""
 
     highest: int = 0
-    """The highest id among its jobs."""
+    """The highest auto-generated id among the sampled jobs."""
     active: frozenset[str] | None = None
-    """Ids of active jobs; None: not sampled."""
+    """Ids of active jobs; None if not sampled."""
     unlocked: frozenset[str] = frozenset()
     """Active jobs without a lock."""
     missing: frozenset[str] = frozenset()
-    """Ids in a list without a job's hash."""
+    """Ids in `wait` or `active` whose job hash does not exist."""
     twice: frozenset[str] = frozenset()
     """Ids that the lists contain more than once."""
     legacy: tuple[str, ...] = ()
     """Repeatable jobs in the format of BullMQ 5."""
     is_checked: bool = False
-    """Whether it has the mark of a check for stalled jobs."""
+    """Whether the `stalled-check` key exists, which running workers set periodically."""
 
     @property
     def held(self) -> int:
-        """How many jobs wait for a paused queue to be resumed; 0: it is not paused."""
+        """How many jobs wait for a paused queue to be resumed; 0 if it is not paused."""
         return self.waiting + self.counts.get("paused", 0) if self.is_paused else 0
 
     @property
@@ -119,41 +119,40 @@ once."""
 
 
 SETTLE_SECONDS = 10
-"""How long a queue may stand still or grow before that is more than a restart or a burst."""
+"""A queue that has stopped or grown for less than this may only have a restart or a burst."""
 
 SERVED_SECONDS = 600
-"""Time since a queue's last job within which its workers may just be restarting."""
+"""If a job ran within this time, missing workers may just be restarting."""
 
 BACKLOG_JOBS = 20
-"""Waiting jobs from which a queue may have a backlog."""
+"""Minimum number of waiting jobs that can count as a backlog."""
 
 
 class Standstill(Struct, frozen=True):
-    """What the keys of a queue show besides its jobs if none of them is fetched. In seconds."""
+    """Ages and TTLs, in seconds, that help explain why no job of a queue is fetched."""
 
     waited: float = 0.0
-    """Since the next job was added."""
+    """Age of the job that is next in line."""
     busy: float | None = None
-    """Since the active job that was fetched last began; None: not known, or none is active."""
+    """Running time of the most recently fetched active job; None if unknown or none is active."""
     finished: float | None = None
-    """Since a job finished; None: none that did is kept."""
+    """Time since the newest kept job finished; None if no finished job is kept."""
     checked: float | None = None
-    """Until the mark of the last check for stalled jobs expires, which only a worker sets; None:
-    there is none."""
+    """TTL of the `stalled-check` key, which only workers set; None if the key is missing."""
     limited: float | None = None
-    """Until a rate limit ends, which may be never (infinite); None: there is none."""
+    """TTL of the `limiter` key; infinite without an expiry, None if the key is missing."""
 
 
 class Failures(Struct, frozen=True):
-    """The jobs of a queue that failed for good."""
+    """How many of a queue's jobs failed with no attempts left."""
 
     failed: int
     finished: int
-    """Jobs of which so many failed: the last ones that finished, or all that were ever added."""
+    """The total that `failed` is a share of: recently finished jobs, or all jobs ever added."""
     last: float
-    """Seconds since one failed."""
+    """Seconds since the newest failure."""
     reason: str = ""
-    """The error of the one that failed last; empty: not read."""
+    """The newest failure's error; empty if not read."""
 
 
 class Published(Struct, frozen=True):
@@ -165,46 +164,49 @@ class Published(Struct, frozen=True):
 
 
 class QueueSamples(Struct, frozen=True):
-    """The two samples of a queue."""
+    """Two samples of a queue, taken seconds apart, and all other evidence about that queue."""
 
     before: QueueSample
     after: QueueSample
     orphans: frozenset[str] = frozenset()
-    """Empty: jobs in no state are among the problems of `ServerActivity.check`."""
+    """Always empty, and kept for compatibility. `ServerActivity.check` reports orphaned jobs."""
     judged: int = 0
     failures: Failures | None = None
-    """None: few jobs failed."""
+    """The failure rate; None if too few failed jobs are kept to compute one."""
     standstill: Standstill = Standstill()
     """Only observed if jobs wait and none was fetched, or active jobs have no lock."""
     history: History | None = None
-    """None: there was no time to read it."""
+    """Recent events and sampled jobs; None if they were not read."""
     seconds: float = 0.0
-    """Time between the two samples; 0: not known."""
+    """Time between the two samples; 0 if unknown."""
     expected: Expectation = Expectation()
     is_examined: bool = True
-    """False: a round of `watch` had no reason to. Both samples are then one snapshot."""
+    """False if `watch` skipped the queue this round. `before` and `after` are then identical."""
     failed_groups: Sequence[FailureGroup] | None = None
-    """The jobs in `failed`, or the newest of them; None: there are none, or they were not read."""
+    """The newest jobs in `failed`, grouped by error; None if there are none or they were not
+    read."""
     failed_in_events: Sequence[FailedJob] = ()
-    """The failures in its whole stream, if they may not be kept."""
+    """Failures from the whole events stream, read only if failed jobs may have been removed."""
     published: Published | None = None
     twins: Twins = Twins()
 
     @property
     def queue(self) -> Queue:
-        """The queue."""
+        """The queue's prefix, name and database."""
         return self.after.queue
 
     @property
     def name(self) -> str:
-        """Its name, with the prefix."""
+        """The queue's display name, such as `bull:mails`."""
         return str(self.queue)
 
     @property
     def is_at_concurrency(self) -> bool:
         """Whether as many jobs were active as the global concurrency allows."""
         limit = self.history.limits.concurrency if self.history else 0
-        return 0 < limit <= max(one.counts.get("active", 0) for one in (self.before, self.after))
+        return (
+            0 < limit <= max(sample.counts.get("active", 0) for sample in (self.before, self.after))
+        )
 
     @property
     def stands_still(self) -> bool:
@@ -212,14 +214,14 @@ class QueueSamples(Struct, frozen=True):
 
         An idle worker fetches the next job within milliseconds.
         """
-        looks = self.before, self.after
-        finished = [[look.counts.get(state, 0) for state in FINISHED] for look in looks]
+        samples = self.before, self.after
+        finished = [[sample.counts.get(state, 0) for state in FINISHED] for sample in samples]
         added = self.after.counter - self.before.counter
         # A new job with lifo or a higher priority becomes the next one although none was fetched.
         only_grew = 0 < added == self.after.waiting - self.before.waiting
         return (
             self.is_examined
-            and all(look.waiting or look.held for look in looks)
+            and all(sample.waiting or sample.held for sample in samples)
             and (self.before.next_jobs == self.after.next_jobs or only_grew)
             and self.before.active == self.after.active
             and finished[0] == finished[1]
@@ -227,13 +229,13 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def has_lost_its_mark(self) -> bool:
-        """Whether no worker's check for stalled jobs has reached this server lately."""
-        looks = self.before.is_checked, self.after.is_checked, self.standstill.checked is not None
-        return self.history is not None and not any(looks)
+        """Whether the `stalled-check` key, which workers renew, was missing at every read."""
+        samples = self.before.is_checked, self.after.is_checked, self.standstill.checked is not None
+        return self.history is not None and not any(samples)
 
     @property
     def may_settle(self) -> bool:
-        """Whether it began to stand still or grow so recently that a later sample should decide."""
+        """Whether the queue stopped or began to grow so recently that it needs another sample."""
         history, after = self.history, self.after
         if history is None or after.is_paused:
             return False
@@ -252,7 +254,7 @@ class KeyCheck(Struct, frozen=True):
 
     problems: Sequence[Problem] = ()
     gaps: Sequence[str] = ()
-    """What the sample left out."""
+    """Descriptions of the keys and lists that were not checked."""
     examined: Sequence[Queue] = ()
     """The queues whose parents and schedulers were examined, or a sample of them."""
 
@@ -264,7 +266,7 @@ class Latency(Struct, frozen=True):
     """Seconds since it last exceeded the threshold."""
     last: int
     longest: int
-    """Milliseconds."""
+    """The event's highest latency. This and `last` are in milliseconds."""
 
 
 class DiskSample(Struct, frozen=True):
@@ -273,8 +275,8 @@ class DiskSample(Struct, frozen=True):
     at: float
     """Seconds, by the monotonic clock."""
     turns: int | None
-    """How often the fsync thread has waited for work, counted just before the other fields; None:
-    not visible."""
+    """How often the fsync thread has gone to sleep, which rises with each fsync. Read just before
+    the other fields; None if the process is not visible."""
     size: int
     """Bytes of the file."""
     is_syncing: bool
@@ -289,13 +291,13 @@ class Denial(Struct, frozen=True):
     name: str
     """The command, key or channel that was denied."""
     user: str
-    """Empty: there is no such user, and the name may be a mistyped password."""
+    """The user's name; empty unless ACL USERS lists it, since it may be a mistyped password."""
     command: str
     """The client's command; `evalsha` if a script was denied."""
     host: str
     count: int
     age: float
-    """Seconds since the last time."""
+    """Seconds since the most recent of these denials."""
     is_user_missing: bool = False
     """Whether ACL USERS was read and lacks the user."""
 
@@ -308,19 +310,19 @@ class SlowCommand(Struct, frozen=True):
     command: str
     """In lower case."""
     key: str
-    """Its first key; empty: it has none."""
+    """Its first key; empty if it has none."""
     host: str
 
 
 class Load(Struct, frozen=True):
-    """The work of a server while `doctor` itself only waited."""
+    """INFO before and after a pause in which `doctor` adds almost no load of its own."""
 
     seconds: float
     before: Mapping[str, str]
     """The fields of INFO, with the statistics of commands."""
     after: Mapping[str, str]
     slow: Sequence[SlowCommand] = ()
-    """The newest first; empty also if SLOWLOG is refused."""
+    """Entries of SLOWLOG, newest first; empty if that command is refused."""
 
 
 class ServerActivity(Struct, frozen=True, dict=True):
@@ -331,36 +333,36 @@ class ServerActivity(Struct, frozen=True, dict=True):
     before: Mapping[str, str]
     """The fields of INFO in the first sample."""
     after: Mapping[str, str]
-    """The same in the second."""
+    """The fields of INFO in the second sample."""
     disk_samples: Sequence[DiskSample] = ()
     latencies: Mapping[str, Latency] = msgspec.field(default_factory=dict)
     clients: Sequence[Client] | Unseen = ()
     queues: Sequence[QueueSamples] | Unseen = ()
     memory: Sequence[MemoryShare] | Unseen = ()
     skipped: str = ""
-    """What there was no time to sample, for people; empty: nothing."""
+    """Describes the queues and jobs skipped for lack of time; empty if none were."""
     coverage: Coverage = Coverage()
-    """How much the search for `queues` has seen."""
+    """How complete the search for queues was."""
     denials: Sequence[Denial] = ()
     """The newest entries of ACL LOG, if it may be read."""
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
     """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
     check: KeyCheck | Unseen = KeyCheck()
     skipped_at_start: Sequence[Denial] | Unseen = ()
-    """The entries of ACL LOG for commands of the append-only file."""
+    """Entries of ACL LOG for commands that were denied while the server loaded its AOF."""
     denied_to_default: Sequence[str] = ()
-    """Commands of BullMQ that the next start would skip in that file, as far as is known."""
+    """BullMQ's writes that the user `default` may not run, so the next AOF load would skip them."""
     reconnects: Sequence[Reconnect] = ()
     load: Load | None = None
-    """None: not measured."""
+    """CPU and command statistics; None if not measured."""
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:
-        """Connections by the part of their names that identifies a queue's workers."""
-        found: dict[str, list[Client]] = {}
+        """All connections, keyed by their name without the per-worker `:w:` suffix."""
+        by_name: dict[str, list[Client]] = {}
         for client in self.clients if isinstance(self.clients, Sequence) else ():
-            found.setdefault(client.name.partition(":w:")[0], []).append(client)
-        return found
+            by_name.setdefault(client.name.partition(":w:")[0], []).append(client)
+        return by_name
 
     def workers_of(self, queue: Queue) -> list[Client]:
         """Return the connections of the workers of a queue."""
@@ -393,11 +395,11 @@ class ServerActivity(Struct, frozen=True, dict=True):
         if any(client.has_fetched for client in self.workers.get("", ())):
             return frozenset()
         return frozenset(
-            one.queue
-            for one in (self.queues if isinstance(self.queues, Sequence) else ())
-            if one.after.is_of_bull
-            and not (one.before.is_checked or one.after.is_checked or one.after.is_worked_on)
-            and (named := self._named_in_database(one.queue))
+            queue.queue
+            for queue in (self.queues if isinstance(self.queues, Sequence) else ())
+            if queue.after.is_of_bull
+            and not (queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on)
+            and (named := self._named_in_database(queue.queue))
             and not any(client.has_fetched for client in named)
         )
 
@@ -407,25 +409,31 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def listened_to(self) -> Sequence[Queue]:
-        """The queues that the names of workers' connections stand for."""
-        found: set[Queue] = set()
+        """The queues that have connected workers, derived from connection names."""
+        queues: set[Queue] = set()
         for name, clients in self.workers.items():
             for client in () if name.endswith((":qe", ":qs")) else clients:
                 named = of_connection(name, client.db)
-                decoded = {one for one in named if one.base != name and one.name.isprintable()}
-                found |= decoded or (named if client.has_fetched else set())
-        return sorted(found - self.only_named, key=str)
+                decoded = {
+                    queue for queue in named if queue.base != name and queue.name.isprintable()
+                }
+                queues |= decoded or (named if client.has_fetched else set())
+        return sorted(queues - self.only_named, key=str)
 
     @cached_property
     def unused_by_producers(self) -> Sequence[Queue]:
         """The queues that workers listen to, and to which no job was ever added."""
         queues = self.queues if isinstance(self.queues, Sequence) else ()
-        used = {one.queue for one in queues if one.after.counter or any(one.after.counts.values())}
+        used = {
+            queue.queue
+            for queue in queues
+            if queue.after.counter or any(queue.after.counts.values())
+        }
         return [queue for queue in self.listened_to if queue not in used]
 
     @cached_property
     def has_unnamed_clients(self) -> bool:
-        """Whether workers may be connected that no name gives away."""
+        """Whether unidentified workers may exist: a connection is unnamed, or none is visible."""
         return isinstance(self.clients, Unseen) or "" in self.workers
 
     @cached_property
@@ -446,7 +454,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def script_errors(self) -> tuple[int, int]:
-        """How many scripts had failed by each sample, for other reasons than the server's state."""
+        """Failed script calls at each sample, excluding refusals such as OOM or NOSCRIPT."""
         return _script_errors(self.before), _script_errors(self.after)
 
     def risen(self, name: str) -> int:
@@ -506,9 +514,10 @@ class DeploymentFacts(Struct, frozen=True):
     now: datetime
     state: DeploymentState
     node: Manifest | Unseen | None
-    """The pod's node; None: it has none, or that node does not exist."""
+    """The pod's node; None if it has none, or that node does not exist."""
     is_set_seen: bool = True
-    """Whether the StatefulSet could be looked up; False: it may exist although `state` has none."""
+    """Whether the StatefulSet could be looked up; False if it may exist although `state` has
+    none."""
     declared: Sequence[Manifest] = ()
     """Nodes that were declared off: they have the taint out-of-service."""
     attached: Sequence[Manifest] | Unseen = ()
@@ -523,8 +532,8 @@ class DeploymentFacts(Struct, frozen=True):
     unseen: Sequence[Unseen] = ()
     """Why other objects could not be read."""
     stranded: Sequence["DeploymentFacts"] = ()
-    """The same for each pod of another server whose node does not report."""
+    """The facts of the deployment's other pods that are on nodes which have stopped reporting."""
     kubelet_error: str = ""
-    """Why the kubelet of a node that still counts as ready does not answer; empty: it does."""
+    """Why the kubelet of a node that still counts as ready does not answer; empty if it does."""
     silent_nodes: Sequence[Manifest] = ()
     """All nodes of the cluster that do not report."""

@@ -25,7 +25,7 @@ class Event(Struct, frozen=True):
     returns_error: bool = False
     """Whether a completed job's result looks like an error: `{"success": false}`."""
     name: str = ""
-    """That of the job, which only `added` has."""
+    """The job's name; set only for `added` events."""
     signature: str = ""
     """The `signature_id` of a failure's whole error."""
 
@@ -37,29 +37,29 @@ class Job(Struct, frozen=True):
     name: str = ""
     added: float | None = None
     started: float | None = None
-    """The last time that a worker fetched it."""
+    """Seconds since a worker last fetched the job; None if it never ran."""
     finished: float | None = None
     due: float | None = None
     """Seconds until a delayed job is due."""
     delay: float = 0.0
-    """The delay that it was added with."""
+    """The job's `delay` option, in seconds."""
     attempts: int = 0
     stalls: int = 0
     error: str = ""
-    """That of its last failed attempt."""
+    """The headline of the last failed attempt's error; empty if no attempt failed."""
     lock: float | None = None
-    """Seconds until the lock of an active job expires; None: it has none."""
+    """Seconds until the lock of an active job expires; None if it has none."""
     expiry: float | None = None
-    """Seconds until its hash expires; None: never."""
+    """TTL of the job's hash in seconds; None if it has no expiry."""
     has_custom_id: bool = False
     is_kept: bool = True
-    """Whether it stays when it has completed."""
+    """False if `removeOnComplete: true` deletes the job on completion."""
     options: frozenset[str] = frozenset()
     """The names of its options that have a value. Both libraries also store unknown ones."""
     may_retry: bool = True
     """Whether its options allow more than one attempt."""
     worker: str = ""
-    """The `name` option of the worker that fetched it last; empty: it has none."""
+    """The `name` option of the worker that fetched it last; empty if it has none."""
     signature: str = ""
     """The `signature_id` of its whole error."""
     drops_failure: bool = False
@@ -72,7 +72,7 @@ class Job(Struct, frozen=True):
 
     @property
     def waited(self) -> float:
-        """For how long a waiting job has at most been ready to run."""
+        """Upper bound on the seconds for which a waiting job has been ready to run."""
         ready = (self.added or 0) - self.delay
         return max(0, ready if self.started is None else min(ready, self.started))
 
@@ -91,17 +91,18 @@ class Run(Struct, frozen=True):
     """The last attempt of a completed job."""
 
     age: float
-    """That of its end."""
+    """Seconds since the job completed."""
     seconds: float
 
 
 class Limits(Struct, frozen=True):
-    """What restricts how many jobs of a queue are fetched."""
+    """A queue's concurrency and rate limits, as far as Redis stores them."""
 
     concurrency: int = 0
-    """The global concurrency; 0: none."""
+    """The global concurrency; 0 if unlimited."""
     rate: tuple[int, float] | None = None
-    """The global rate limit, as jobs and seconds. That of a worker's options is not stored."""
+    """The global rate limit as (jobs, seconds); None if unset. A worker's `limiter` option is not
+    stored in Redis."""
     used: int = 0
     """Jobs that the limiter has counted in its current window."""
     deferred: int = 0
@@ -124,35 +125,36 @@ class History(Struct, frozen=True):
     """A queue's newest events, and the jobs at the ends of its states."""
 
     events: Sequence[Event] = ()
-    """The oldest first. Bull records none."""
+    """The newest events, in chronological order. Empty for Bull, which has no stream."""
     active: Sequence[Job] = ()
-    """The oldest first."""
+    """Sampled active jobs, the longest running first."""
     waiting: Sequence[Job] = ()
-    """The next ones first."""
+    """Sampled waiting jobs, in the order in which they will be fetched."""
     prioritized: Sequence[Job] = ()
-    """The next one, and the one with the lowest priority."""
+    """The jobs with the highest and the lowest priority."""
     delayed: Sequence[Job] = ()
-    """The earliest and the latest."""
+    """The delayed jobs that are due first, and those that are due last."""
     completed: Sequence[Job] = ()
-    """The newest first."""
+    """Sampled completed jobs, newest first."""
     failed: Sequence[Job] = ()
-    """The newest first."""
+    """Sampled failed jobs, newest first."""
     duplicated: Sequence[Job] = ()
     """Jobs whose id was added again, to no effect."""
     limits: Limits = Limits()
     checked: float | None = None
-    """The last check for stalled jobs, by its worker's clock; None: its mark has expired."""
+    """Seconds since a worker checked for stalled jobs, by the timestamp that it wrote to
+    `stalled-check`; None if that key has expired."""
     has_marker: bool = False
     """Whether the key exists that wakes workers of BullMQ 5 and later."""
     needs_scheduler: bool = False
     """Whether it has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
     events_added: int | None = None
-    """Entries that its stream has ever had; None: not read, or the server does not count them."""
+    """Entries that its stream has ever had; None if not read, or the server does not count them."""
     read_ms: int = 0
     """The server's Unix time from which ages count."""
 
     def time_ms(self, event: Event) -> int:
-        """Return the time in the id of an event, which is the same in every reading."""
+        """Return an event's Unix time in ms, which unlike its age is the same on every read."""
         return self.read_ms - round(1000 * event.age)
 
     def of_kind(self, *kinds: str) -> list[Event]:
@@ -205,7 +207,7 @@ class History(Struct, frozen=True):
 
     @property
     def last_work(self) -> float | None:
-        """The last time that a worker fetched or finished a job; None: no trace of that."""
+        """Seconds since a worker last fetched or finished a job; None if nothing records that."""
         events = (event.age for event in self.of_kind("active", "completed", "failed"))
         jobs = (*self.active, *self.completed, *self.failed)
         times = (age for job in jobs for age in (job.started, job.finished) if age is not None)

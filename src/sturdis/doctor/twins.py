@@ -16,10 +16,11 @@ MAX_SECONDS = 10
 """Longest time between the adds of twins."""
 
 MAX_COPIES = 5
-"""More equal jobs in a row are taken for a batch that is meant that way."""
+"""A longer series of identical jobs is assumed to be an intentional batch."""
 
 PAUSE_FACTOR = 10
-"""How much longer than the time between twins the pause must be, if the same job recurs."""
+"""Adds of a recurring job are duplicates only if this many times closer together than the longest
+gap between its adds."""
 
 NO_DATA = (b"", b"{}", b"null", b"[]", b'""')
 
@@ -37,11 +38,11 @@ class Add(NamedTuple):
 
 
 class Twins(Struct, frozen=True):
-    """The twins among the newest jobs of a queue."""
+    """The duplicates among a queue's newest jobs, and how many jobs were compared."""
 
     compared: int = 0
     sets: Sequence[Sequence[Add]] = ()
-    """The newest first."""
+    """Each group of identical jobs, the newest group first."""
 
 
 class _Options(Struct):
@@ -50,7 +51,7 @@ class _Options(Struct):
 
 
 def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
-    """Return the add of a job with its `FIELDS`; None if it is no job, or is meant to repeat."""
+    """Build an `Add` from a job's hash; None if the hash is malformed or the job is scheduled."""
     try:
         options = json.decode(fields.get(b"opts", b"{}"), type=_Options)
     except (DecodeError, RecursionError, UnicodeDecodeError):
@@ -66,7 +67,7 @@ def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
 
 
 def among(adds: Iterable[Add]) -> Twins:
-    """Return the twins among some jobs."""
+    """Group the jobs that have equal name and data and were added close together."""
     equal: dict[tuple[str, bytes], list[Add]] = {}
     for add in sorted(adds):
         equal.setdefault((add.name, add.content), []).append(add)
@@ -76,7 +77,7 @@ def among(adds: Iterable[Add]) -> Twins:
 
 
 def _sets(same: Sequence[Add]) -> list[Sequence[Add]]:
-    """Return the twins among equal jobs, which are in the order of their adds."""
+    """Return the groups of duplicates among identical jobs, which must be sorted by time."""
     if len(same) <= MAX_COPIES and same[-1].seconds - same[0].seconds <= MAX_SECONDS:
         return [same] if same[0].has_data else []
     # The job recurs. One timer adds it at even intervals; two add it in pairs, with pauses.

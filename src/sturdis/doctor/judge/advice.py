@@ -14,7 +14,7 @@ from sturdis.report import Severity
 from sturdis.units import listed, printable
 
 SHOWN = 5
-"""Ids that a message names."""
+"""Maximum number of ids listed in a message."""
 
 
 def queue_task(commands: Commands, task: str, queue: Queue, *words: str) -> str:
@@ -23,7 +23,7 @@ def queue_task(commands: Commands, task: str, queue: Queue, *words: str) -> str:
 
 
 def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> str:
-    """Return a command of Sturdis for a database; None: that of the target."""
+    """Return a Sturdis command for database `db`, or for the target's own if that is None."""
     if db is None:
         return commands.sturdis(verb, *words)
     if commands.address is None:
@@ -45,7 +45,7 @@ def since(activity: ServerActivity, age: float | None) -> float | None:
 
 
 def some(ids: Iterable[str]) -> str:
-    """Return a few ids, and the number of the others."""
+    """Format ids as a short sorted list, ending with the number of those left out."""
     # with a line end in it, an id could pass for advice
     return listed(sorted(map(printable, ids)), SHOWN)
 

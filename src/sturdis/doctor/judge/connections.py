@@ -23,10 +23,10 @@ POLL_SECONDS = 12
 """Longest blocking read of a worker with default options, and some tolerance."""
 
 TOGETHER_SECONDS = 2
-"""Difference in age up to which two connections may have been opened by one worker."""
+"""Connections whose ages differ by at most this may belong to one worker."""
 
 WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
-"""Last commands of a connection that adds, fetches or finishes jobs, or has opened a queue."""
+"""Last commands that identify a producer's connection, or a worker's connection for scripts."""
 
 REPLICA = "S"
 """The flag of a replica's connection."""
@@ -49,36 +49,44 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
     A worker that starts opens both, so these belong to workers that were running before.
     """
     ages: dict[str, set[int]] = {}
-    for one in clients:
-        if one.command in WRITES and one.age is not None:
-            ages.setdefault(one.host, set()).add(one.age)
-    found = []
-    for one in clients:
-        if not (one.name and one.has_fetched) or one.age is None or one.age > POLL_SECONDS:
+    for client in clients:
+        if client.command in WRITES and client.age is not None:
+            ages.setdefault(client.host, set()).add(client.age)
+    reopened = []
+    for client in clients:
+        if (
+            not (client.name and client.has_fetched)
+            or client.age is None
+            or client.age > POLL_SECONDS
+        ):
             continue
-        others = ages.get(one.host, set())
-        together = range(one.age - TOGETHER_SECONDS, one.age + TOGETHER_SECONDS + 1)
-        if others.isdisjoint(together) and max(others, default=0) > one.age:
-            found.append(one)
-    return found
+        others = ages.get(client.host, set())
+        together = range(client.age - TOGETHER_SECONDS, client.age + TOGETHER_SECONDS + 1)
+        if others.isdisjoint(together) and max(others, default=0) > client.age:
+            reopened.append(client)
+    return reopened
 
 
 def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each queue whose workers give up their blocking read too early."""
-    periods = {one.client.address: one.seconds for one in activity.reconnects}
+    periods = {reconnect.client.address: reconnect.seconds for reconnect in activity.reconnects}
     cut: dict[str, list[Client]] = {}
-    for one in activity.reconnects:
-        cut.setdefault(one.client.name.partition(":w:")[0], []).append(one.client)
-    for queue in dict.fromkeys((*activity.listened_to, *(one.queue for one in _queues(activity)))):
-        own = [one for name in queue.worker_names for one in cut.get(name, ())]
-        if own := [one for one in own if one.db == queue.db]:
-            yield _cut(queue, own, min(periods[one.address] for one in own)).about(queue)
-        elif impatient := [one for one in activity.workers_of(queue) if _reads_ahead(one)]:
+    for client in activity.reconnects:
+        cut.setdefault(client.client.name.partition(":w:")[0], []).append(client.client)
+    for queue in dict.fromkeys(
+        (*activity.listened_to, *(queue.queue for queue in _queues(activity)))
+    ):
+        affected = [client for name in queue.worker_names for client in cut.get(name, ())]
+        if affected := [client for client in affected if client.db == queue.db]:
+            yield _cut(queue, affected, min(periods[client.address] for client in affected)).about(
+                queue
+            )
+        elif impatient := [worker for worker in activity.workers_of(queue) if _reads_ahead(worker)]:
             yield _abandoned(queue, impatient).about(queue)
 
 
 def _reads_ahead(worker: Client) -> bool:
-    """Return whether a worker has sent more while it is blocked. Only those of Bull do so."""
+    """Return whether a worker has commands queued behind BZPOPMIN, as after a client timeout."""
     return worker.blocks and worker.command == "bzpopmin" and worker.queued > 0
 
 
@@ -108,7 +116,7 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
         Severity.SERIOUS,
         "workers lose their connection during each blocking read",
         f"{queue}: the reading connection of {len(workers)} of its workers (at "
-        f"{some({one.host for one in workers})}) was cut in its first read and opened again, "
+        f"{some({worker.host for worker in workers})}) was cut in its first read and opened again, "
         f"{lasting(seconds)} after the last time; their other connections stay",
         f"{BLOCKS_FOR} A shorter read timeout, of the client or of a proxy, takes "
         "that for a dead connection. The worker logs an error each time, and may fetch jobs late.",
@@ -123,8 +131,8 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
         "workers.timeout",
         Severity.SERIOUS,
         "workers give up their blocking read before the server answers",
-        f"{queue}: {len(workers)} of its workers (at {some({one.host for one in workers})}) have "
-        "sent further commands while their read is still blocked",
+        f"{queue}: {len(workers)} of its workers (at {some({worker.host for worker in workers})}) "
+        "have sent further commands while their read is still blocked",
         f"{BLOCKS_FOR} With a shorter timeout for commands it logs an error and reads again. "
         "The abandoned read takes the signal for the next job, which then starts late.",
         in_code(
@@ -135,18 +143,18 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
 
 
 def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
-    """Return the seconds since the workers' reads were answered, if nothing has come since."""
-    readers = [one for one in activity.workers_of(queue.queue) if one.has_fetched]
-    if not readers or queue.history is None or any(one.blocks for one in readers):
+    """Return the seconds for which a queue's workers have sent nothing; None if one is active."""
+    readers = [worker for worker in activity.workers_of(queue.queue) if worker.has_fetched]
+    if not readers or queue.history is None or any(worker.blocks for worker in readers):
         return None
-    seconds = min(one.idle for one in readers)
+    seconds = min(worker.idle for worker in readers)
     checked = queue.history.checked
     has_checked = checked is not None and checked < seconds - 1
     return seconds if seconds >= POLL_SECONDS and not has_checked else None
 
 
 def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Return the evidence that a queue has not been served since a failover; empty: none.
+    """Describe the evidence that no job was fetched since a failover; empty if there is none.
 
     A promoted replica keeps its former replication id. So does a master that was restarted, but
     that has not been told REPLICAOF.
@@ -154,10 +162,14 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     info, history = activity.after, queue.history
     was_replica = bool({"cmdstat_replicaof", "cmdstat_slaveof"} & info.keys())
     has_former_id = bool(info.get("master_replid2", "").strip("0"))
-    replicas = [one for one in _clients(activity) if REPLICA in one.flags and one.age is not None]
+    replicas = [
+        client
+        for client in _clients(activity)
+        if REPLICA in client.flags and client.age is not None
+    ]
     if history is None or not (has_former_id and replicas) or queue.standstill.checked is not None:
         return ""
-    newest = min(replicas, key=lambda one: one.age or 0)
+    newest = min(replicas, key=lambda replica: replica.age or 0)
     age = newest.age or 0
     # Providers hide REPLICAOF. There, the replica must have come well after the server's start.
     if not was_replica and age > activity.number("uptime_in_seconds") - RESYNC_SECONDS:
@@ -171,7 +183,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
 
 
 RESYNC_SECONDS = 60
-"""Time after a server's start within which its replicas are back."""
+"""Replicas are expected to reconnect within this time after a master's restart."""
 
 
 def was_never_asked(activity: ServerActivity) -> bool:
@@ -185,27 +197,27 @@ def _queues(activity: ServerActivity) -> Sequence[QueueSamples]:
 
 
 def missing_producers(activity: ServerActivity) -> Iterator[str]:
-    """Yield a note if workers wait in vain, and every writing connection is one of theirs."""
+    """Yield a note if workers are idle and no producer seems to be connected."""
     queues, clients = _queues(activity), _clients(activity)
-    served = [one for one in queues if activity.workers_of(one.queue)]
+    served = [queue for queue in queues if activity.workers_of(queue.queue)]
     # A queue of Bull adds jobs over the connection with which it also processes them.
-    if any(one.after.is_of_bull for one in served):
+    if any(queue.after.is_of_bull for queue in served):
         return
-    if not served or any(unfinished(one.after.counts) for one in queues):
+    if not served or any(unfinished(queue.after.counts) for queue in queues):
         return
-    if any(one.after.counter != one.before.counter for one in queues):
+    if any(queue.after.counter != queue.before.counter for queue in queues):
         return
-    readers = Counter(one.host for one in clients if one.has_fetched)
-    writers = Counter(one.host for one in clients if one.command in WRITES)
+    readers = Counter(client.host for client in clients if client.has_fetched)
+    writers = Counter(client.host for client in clients if client.command in WRITES)
     # Fewer writers than readers share a connection, perhaps with producers.
     if not readers or writers != readers:
         return
-    ages = [age for one in queues if (age := _last_add(one.history or History())) is not None]
+    ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
     if ages and min(ages) < SETTLE_SECONDS:
         return
     last = f", and the last job was added {lasting(min(ages))} ago" if ages else ""
     yield (
-        f"workers wait for jobs of {some(one.name for one in served)}, but no producer has a "
+        f"workers wait for jobs of {some(queue.name for queue in served)}, but no producer has a "
         f"connection of its own{last}. If your application adds jobs now, they go to another "
         "server: compare the address that its host name resolves to with that of the workers"
     )
@@ -218,18 +230,19 @@ def _last_add(history: History) -> float | None:
 
 
 FEW = 3
-"""Jobs with the same fate that are no accident."""
+"""Minimum number of jobs with the same outcome that counts as a pattern."""
 
 INSTANT_SECONDS, WORK_SECONDS = 0.02, 0.2
-"""A job that took less than the first did no work, if others of its name take the second."""
+"""A job faster than `INSTANT_SECONDS` probably did nothing, if others of the same name take at
+least `WORK_SECONDS`."""
 
 RECENT_SECONDS = 3600
 
 
 def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    """Yield a note if one of a queue's workers seems to skip the jobs, or to fail them alone."""
+    """Yield a note if one worker fails all its jobs, or completes them suspiciously fast."""
     history = queue.history
-    hosts = [one.host for one in activity.workers_of(queue.queue) if one.has_fetched]
+    hosts = [worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched]
     if history is None:
         return
     completed, failed = (
@@ -273,4 +286,4 @@ def _duration(job: Job) -> float:
 
 
 def _named(workers: set[str]) -> str:
-    return f"the worker {some(one or '(unnamed)' for one in workers)}"
+    return f"the worker {some(worker or '(unnamed)' for worker in workers)}"

@@ -1,7 +1,7 @@
-"""An append-only file that is damaged, whether a server runs on it or not; and what lies beside it.
+"""Diagnoses a data folder: a damaged append-only file, ignored snapshots and leftover files.
 
-While a server runs, its memory is whole, and a rewrite writes all of it anew: nothing is lost. Once
-it has ended only the file is left.
+A running server still has all data in memory, so a rewrite repairs the file without loss. After
+the server stops, only the damaged file is left.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,11 +19,11 @@ from sturdis.report import Severity
 from sturdis.units import human_bytes
 
 MID_WRITE = (Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION)
-"""How the last file of a running server may end at any moment."""
+"""Incomplete endings that are normal for the file that a running server appends to."""
 
 
 class LoadRefusal(Struct, frozen=True):
-    """Why no server would start on it, in the words of the guard."""
+    """The error with which the pre-start check would reject an append-only file."""
 
     code: str
     what: str
@@ -31,29 +31,30 @@ class LoadRefusal(Struct, frozen=True):
 
 
 class DataFiles(Struct, frozen=True):
-    """What was found in a data folder."""
+    """The result of reading a data folder."""
 
     folder: str
     is_live: bool
-    """Whether a server runs on it."""
+    """Whether a running server uses the folder."""
     problems: Sequence[LoadRefusal] = ()
     torn: str = ""
-    """What the next start would cut, in words; empty: nothing. Nothing of a running server's."""
+    """Describes the incomplete tail that the next start would truncate; empty if there is none, or
+    if the server is running."""
     unread: int = 0
-    """Bytes of increments that were not read, for want of time."""
+    """Bytes of the append-only file that were skipped for lack of time."""
     stale: Sequence[str] = ()
-    """Files of rewrites that ended long ago."""
+    """Paths of temporary files left by interrupted rewrites."""
     stale_bytes: int = 0
     wrong_bytes: Sequence[str] = ()
-    """Damaged bytes that no server reads, the first of each file."""
+    """For each file, the position of the first corrupt byte that Redis skips when loading."""
     conversion: str = ""
-    """Command that makes an append-only file of data in another form; empty: it is one."""
+    """The command that converts an RDB or Redis 6 file to a multi-part AOF; empty if not needed."""
     unsaved: FolderSurvey | None = None
-    """What is known of the folder, if a server on it keeps its data in memory alone."""
+    """The folder's contents if its running server has the AOF disabled; otherwise None."""
     passed_over: FolderSurvey | None = None
-    """What is known of the folder, if a server started empty beside a snapshot in it."""
+    """The folder's contents if a server started empty and ignored an RDB there; otherwise None."""
     notes: Sequence[str] = ()
-    """What was read and what that cannot show, each in one line."""
+    """One-line remarks on the checks that were made, and their limits."""
 
 
 FRAMES_READ = (
@@ -67,11 +68,11 @@ BASE_WITHOUT_CHECKSUM = (
 
 
 def other_form(name: str, steps: str) -> str:
-    """Return the note on data that is no append-only file of Redis 7 or newer.
+    """Return the note for data that is an RDB or a Redis 6 AOF instead of a multi-part AOF.
 
     Args:
-        name: Of the file that holds it.
-        steps: How to make one of it; empty: not now.
+        name: The data file's name.
+        steps: The commands that convert the file; empty while a server uses it.
     """
     form = "an append-only file of Redis 6"
     if name.endswith(".rdb"):
@@ -80,12 +81,12 @@ def other_form(name: str, steps: str) -> str:
 
 
 def no_data_folder(folder: str, names: Collection[str], manifests: Collection[str]) -> str:
-    """Return why a folder is none that a server keeps its data in.
+    """Return the message that explains why a folder cannot be read as a data folder.
 
     Args:
         folder: Its path.
-        names: What is in it.
-        manifests: Paths in it of manifests that servers wrote.
+        names: The names of the folder's entries.
+        manifests: The relative paths of AOF manifests in the folder.
     """
     if guard.MANIFEST in names:
         parent = folder.rpartition("/")[0] or "/"
@@ -104,12 +105,12 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
 
 
 def is_damage(scan: Scan, *, is_live: bool, is_last: bool) -> bool:
-    """Return whether what follows the last complete unit has to be judged.
+    """Return whether a file ends abnormally; a running server's write in progress is normal.
 
     Args:
-        scan: What a file was found to be, up to a size that was known before.
+        scan: The result of parsing the file, up to its size when it was opened.
         is_live: Whether a server writes to it.
-        is_last: Whether it is the file that is written to.
+        is_last: Whether this is the AOF's last part, to which a server appends.
     """
     if scan.tail is Tail.NONE:
         return False
@@ -117,7 +118,7 @@ def is_damage(scan: Scan, *, is_live: bool, is_last: bool) -> bool:
 
 
 def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield damage, what a start would cut, and files that nobody needs."""
+    """Yield diagnoses for corruption, incomplete tails, unsaved data and leftover files."""
     if files.unsaved is not None:
         yield _unsaved(files.unsaved)
     else:
@@ -130,24 +131,24 @@ def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     yield from _stale(files, commands)
 
 
-def _unsaved(found: FolderSurvey) -> Diagnosis:
+def _unsaved(survey: FolderSurvey) -> Diagnosis:
     return Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
         "do not end the server on the folder: it has data in memory alone",
-        forms.describe(found),
+        forms.describe(survey),
         "It writes no append-only file. What its memory holds and no file does ends with it.",
-        forms.save_first(found),
+        forms.save_first(survey),
         now=True,
     )
 
 
-def _passed_over(found: FolderSurvey) -> Iterator[Diagnosis]:
-    snapshot = forms.passed_over(found)
+def _passed_over(survey: FolderSurvey) -> Iterator[Diagnosis]:
+    snapshot = forms.passed_over(survey)
     if snapshot is None:
         return
-    path = f"{found.folder.rstrip('/')}/{snapshot.name}"
-    ended = f"process {found.server.pid} has ended" if found.server else "no server runs on it"
+    path = f"{survey.folder.rstrip('/')}/{snapshot.name}"
+    ended = f"process {survey.server.pid} has ended" if survey.server else "no server runs on it"
     yield Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
@@ -155,9 +156,9 @@ def _passed_over(found: FolderSurvey) -> Iterator[Diagnosis]:
         f"{path} has {snapshot.keys} keys, and {guard.FOLDER} began later without any",
         "With appendonly yes a server loads no snapshot. One with save rules overwrites it by its "
         "next.",
-        f"{OldSnapshot(path, found.free_copy(snapshot.name)).keep}    keeps it, now\n"
-        f"{forms.take_snapshot(found, snapshot)}    goes back to it when {ended}; what was written "
-        f"since is then in {found.copy}",
+        f"{OldSnapshot(path, survey.free_copy(snapshot.name)).keep}    keeps it, now\n"
+        f"{forms.take_snapshot(survey, snapshot)}    goes back to it when {ended}; what was "
+        f"written since is then in {survey.copy}",
         now=True,
     )
 
@@ -218,8 +219,8 @@ def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
 
 def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.stale:
-        look = commands.redis("info", "persistence")
-        after = f"; `{look}` says that none is under way" if files.is_live else ""
+        info_command = commands.redis("info", "persistence")
+        after = f"; `{info_command}` says that none is under way" if files.is_live else ""
         yield Diagnosis(
             "aof.stale",
             Severity.MINOR,

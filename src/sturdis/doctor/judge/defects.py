@@ -19,25 +19,27 @@ BY_KIND = {
     Kind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
     Kind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
 }
-"""Problems of `queues check` that are a symptom by themselves."""
+"""Maps problems of `queues check` to the symptoms under which known defects are listed."""
 
 SHOWN = 2
-"""Defects that a diagnosis names."""
+"""Maximum number of defects named in a diagnosis."""
 
 
 def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
-    """Return a diagnosis with the defects that may have caused it, and the release without them."""
+    """Add the known defects that may have caused a diagnosis, and the release that fixes them."""
     symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
     if symptoms and activity.workers_of(queue.queue) and library_of(queue, activity).is_python:
         return found  # the known defects are those of the releases for Node
     if not release:
         return _unrecorded(found, symptoms, of_bull=queue.after.is_of_bull)
     # Ports of BullMQ write versions of their own.
-    fitting = [one for symptom in symptoms for one in releases.with_symptom(release, symptom)]
+    fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
     if not fitting or not queue.after.major:
         return found
-    named = "; ".join(f"{one.what} ({one.reference})" for one in fitting[:SHOWN])
-    better = max((one.better for one in fitting), key=lambda one: releases.version_of(one) or ())
+    named = "; ".join(f"{defect.what} ({defect.reference})" for defect in fitting[:SHOWN])
+    better = max(
+        (defect.better for defect in fitting), key=lambda defect: releases.version_of(defect) or ()
+    )
     return replace(
         found,
         why=f"{found.why} BullMQ {release}, which last opened the queue, has a defect that leaves "
@@ -47,33 +49,37 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
     )
 
 
-def _unrecorded(found: Diagnosis, symptoms: Sequence[Symptom], *, of_bull: bool) -> Diagnosis:
-    """Leave the cause as it is, and let the user compare the release that we cannot see."""
-    known = [one for symptom in symptoms for one in releases.unrecorded(symptom, of_bull=of_bull)]
+def _unrecorded(diagnosis: Diagnosis, symptoms: Sequence[Symptom], *, of_bull: bool) -> Diagnosis:
+    """Add advice to check for a matching defect, for a queue that does not record its release."""
+    known = [
+        defect for symptom in symptoms for defect in releases.unrecorded(symptom, of_bull=of_bull)
+    ]
     if not known:
-        return found
-    newest = max(known, key=lambda one: one.fixed)
+        return diagnosis
+    newest = max(known, key=lambda defect: defect.fixed)
     first, fixed = (".".join(map(str, version)) for version in (newest.first, newest.fixed))
     return replace(
-        found,
-        do=f"{found.do}\ncheck your release of {'Bull' if of_bull else 'BullMQ'}, which the queue "
-        f"does not record. From {first} until the fix in {fixed}: {newest.what} "
+        diagnosis,
+        do=f"{diagnosis.do}\ncheck your release of {'Bull' if of_bull else 'BullMQ'}, which the "
+        f"queue does not record. From {first} until the fix in {fixed}: {newest.what} "
         f"({newest.reference})",
     )
 
 
-def _symptoms(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
-    if found.kind in BY_KIND:
-        yield BY_KIND[found.kind]
-    elif found.id == "workers.idle":
+def _symptoms(
+    diagnosis: Diagnosis, queue: QueueSamples, activity: ServerActivity
+) -> Iterator[Symptom]:
+    if diagnosis.kind in BY_KIND:
+        yield BY_KIND[diagnosis.kind]
+    elif diagnosis.id == "workers.idle":
         yield from _of_idle_workers(queue, activity)
-    elif found.id in ("jobs.stalled", "jobs.stalling"):
+    elif diagnosis.id in ("jobs.stalled", "jobs.stalling"):
         yield Symptom.STALLS
-    elif found.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
+    elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
         yield Symptom.BEHIND_LONG_JOB
-    elif found.kind == Kind.DEDUPLICATION_STALE.value and found.seen.endswith("is gone"):
+    elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value and diagnosis.seen.endswith("is gone"):
         yield Symptom.DEDUPLICATED
-    elif found.kind == Kind.CHILD_FAILED.value:
+    elif diagnosis.kind == Kind.CHILD_FAILED.value:
         for child in _failed_jobs(activity):
             if "fpof" in child.options:  # as BullMQ stores the options of a flow
                 yield Symptom.PARENT_NOT_FAILED
@@ -85,14 +91,14 @@ def _symptoms(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -
 
 def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
     workers = activity.workers_of(queue.queue)
-    if queue.after.waiting == queue.after.due and any(one.blocks for one in workers):
+    if queue.after.waiting == queue.after.due and any(worker.blocks for worker in workers):
         yield Symptom.OVERDUE
         return
     if connections.silence(queue, activity) is None:  # otherwise nothing has reconnected
         yield Symptom.IDLE
     if activity.after.get("cluster_enabled") == "1":
         yield Symptom.IDLE_IN_CLUSTER
-    if workers and queue.has_lost_its_mark and not any(one.blocks for one in workers):
+    if workers and queue.has_lost_its_mark and not any(worker.blocks for worker in workers):
         yield Symptom.NOT_RESUMED
 
 

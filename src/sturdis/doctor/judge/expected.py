@@ -29,7 +29,7 @@ EXPLAINS_A_FAILURE = ids_with(Trait.EXPLAINS_FAILURES)
 def attach(
     activity: ServerActivity | Unseen, expectations: Expectations
 ) -> ServerActivity | Unseen:
-    """Return the activity with what is expected of each of its queues."""
+    """Return the activity with the user's `--expect` statements attached to each queue."""
     if isinstance(activity, Unseen) or isinstance(activity.queues, Unseen):
         return activity
     queues = [replace(queue, expected=expectations.of(queue.queue)) for queue in activity.queues]
@@ -37,12 +37,12 @@ def attach(
 
 
 def option(queue: Queue, statement: str) -> str:
-    """Return the option that states something about a queue."""
+    """Return the `--expect QUEUE:STATEMENT` option, quoted for a shell."""
     return shell_command("--expect", f"{_named(queue)}:{statement}")
 
 
 def ignoring(queue: Queue, finding_id: str) -> str:
-    """Return the option that accepts a finding of a queue."""
+    """Return the `--ignore ID:QUEUE` option, quoted for a shell."""
     return shell_command("--ignore", f"{finding_id}:{_named(queue)}")
 
 
@@ -56,7 +56,7 @@ def obey(
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
-    """Yield the findings of a queue without what is expected, and with what is amiss."""
+    """Turn findings that the user expects into notes, and add findings for unmet expectations."""
     wait, ids = longest_wait(queue), set()
     for finding in findings:
         if isinstance(finding, str):
@@ -100,7 +100,7 @@ def _is_expected(
 
 
 def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
-    """Add the option that says so to a finding about a queue that may be meant that way."""
+    """Append the `--expect` option that would declare this behaviour as intended."""
     hint = ""
     if finding.id == "workers.none" and queue.expected.workers == "always":
         on_demand = option(queue.queue, "workers=on-demand")
@@ -115,13 +115,13 @@ def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
 
 
 def split_hint(advice: str) -> tuple[str, str]:
-    """Return advice without its last line if that names `--expect`, and that line."""
+    """Split advice into its steps and a final `--expect` hint, which is empty if there is none."""
     rest, _newline, last = advice.rpartition("\n")
     return (rest, last) if " --expect " in last else (advice, "")
 
 
 def wait_hint(queue: Queue, wait: float) -> str:
-    """Return the advice for a team to which a wait of some seconds is acceptable."""
+    """Suggest a `maxWait` expectation that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1
     return f"if its jobs may wait, add {option(queue, f'maxWait={hours}h')}"
 
@@ -144,7 +144,7 @@ def _late(
 def any_failure(
     queue: QueueSamples, jobs: int, age: float, began: float | None, commands: Commands
 ) -> Diagnosis:
-    """Return the finding that jobs failed where none may, the last one `age` seconds ago."""
+    """Return the finding for a queue in which no job may fail; `age` is the newest failure's."""
     return Diagnosis(
         "jobs.failed",
         Severity.SERIOUS,
@@ -194,7 +194,7 @@ def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> 
 
 
 def _time_without(history: History, name: str) -> tuple[float, bool]:
-    """Return for how long no job of a name has completed at least, and whether one did then."""
+    """Return the seconds since a job of this name completed, and False if that is a lower bound."""
     names = {event.job: event.name for event in history.of_kind("added")}
     names |= {job.id: job.name for job in history.completed}
     ends = [(event.job, event.age) for event in history.of_kind("completed")]
@@ -212,7 +212,7 @@ def _time_without(history: History, name: str) -> tuple[float, bool]:
 
 
 def job_named(name: str) -> str:
-    """Return what messages call a job that is expected to run."""
+    """Return `job named NAME` for messages, or just `job` if any name counts."""
     return "job" if name == ANY_NAME else f"job named {printable(name)}"
 
 

@@ -12,13 +12,13 @@ from sturdis.doctor.judge.advice import SHOWN, queue_task, some
 from sturdis.units import counted, lasting, listed
 
 QUEUES_SHOWN = 3
-"""Queues whose groups are shown. The others are only named."""
+"""Maximum number of queues whose errors are shown. Further queues are only named."""
 
 
 def notes(
     queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
 ) -> Iterator[str]:
-    """Yield the notes, given the ids of each queue's findings."""
+    """Yield notes on failed jobs and unknown outcomes; `findings` has the ids already reported."""
     failing = [
         (queue, groups)
         for queue in queues
@@ -42,7 +42,7 @@ def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
 
 
 def _unreported(queue: QueueSamples) -> list[FailureGroup]:
-    """Return the groups of kept and of removed jobs, without those that have a finding."""
+    """Return a queue's failures by error, except for errors that have their own finding."""
     groups = outcomes.kept_groups(queue)
     kept = {group.signature for group in groups}
     failures = outcomes.failures_of(queue)
@@ -68,7 +68,7 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
     after, history = queue.after, queue.history or History()
     if not queue.is_examined or after.events:
         return False
-    has_left = all(look.counter > sum(look.counts.values()) for look in (queue.before, after))
+    has_left = all(sample.counter > sum(sample.counts.values()) for sample in (queue.before, after))
     jobs = (*history.pending, *history.completed)
     if any(job.drops_failure for job in jobs):
         return has_left

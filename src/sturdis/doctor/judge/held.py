@@ -16,19 +16,19 @@ from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
 LOCK_SECONDS = 120
-"""Remaining life of a lock from which waiting for it is a problem."""
+"""A lock with a longer TTL delays the recovery of its job enough to be reported."""
 
 SAME_TIME_SECONDS = 2
-"""How far apart a fetch and a connection may be without their order being known."""
+"""Tolerance when comparing a job's start with a connection's age, which is in whole seconds."""
 
 POSTPONED_SECONDS = 10 * 365 * 86_400
-"""Delay that nobody means."""
+"""A longer delay is assumed to be a timestamp that was passed by mistake."""
 
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield diagnoses and notes on a queue's jobs that are held where they are."""
+    """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
     history = queue.history or History()
     yield from _stalled(queue, activity, commands)
     yield from _locked(queue, history, activity, commands)
@@ -42,7 +42,7 @@ def _stalled(
 ) -> Iterator[Diagnosis]:
     if not (ids := queue.before.unlocked & queue.after.unlocked):
         return
-    seen = (
+    evidence = (
         f"{queue.name}: {len(ids)} of {len(queue.after.active or ())} active jobs have no lock: "
         f"{some(ids)}"
     )
@@ -54,7 +54,7 @@ def _stalled(
         "jobs.stalled",
         severity,
         "active jobs have lost their lock",
-        seen,
+        evidence,
         f"{possible(causes)} {why}",
         NOT_NOW if memory.is_full(activity) else do,
         now=True,
@@ -115,7 +115,7 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
 
 
 def _is_unchecked(queue: QueueSamples) -> bool:
-    """Return whether the mark of a check was missing thrice; once, it may be between two."""
+    """Return whether all three reads missed `stalled-check`; a single miss may be a renewal."""
     marks = queue.before.is_checked, queue.after.is_checked, queue.standstill.checked is not None
     return queue.history is not None and not any(marks)
 
@@ -124,7 +124,9 @@ def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: i
     """Return by how many seconds a job was fetched before the oldest of these connections."""
     fetched = [event.age for event in history.of_kind("active") if event.job == job.id]
     predates_server = min(fetched, default=job.started or 0) > uptime
-    oldest = max((math.inf if one.age is None else one.age for one in workers), default=-math.inf)
+    oldest = max(
+        (math.inf if worker.age is None else worker.age for worker in workers), default=-math.inf
+    )
     if predates_server and oldest >= uptime - RECONNECT_SECONDS:
         return -math.inf  # its worker may have held it across the server's restart
     return (job.started or 0) - oldest
@@ -147,13 +149,16 @@ def _locked(
         return
     longest = max(job.lock or 0 for job in jobs)
     until = "for ever" if longest == math.inf else f"for up to {lasting(longest)} more"
-    seen = f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)})"
+    evidence = (
+        f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)})"
+    )
     locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
     unlock = commands.redis("del", *locks, db=queue.queue.db)
     if not is_clear:
         yield (
-            f"{seen}, and no worker's connection is older than that. If the worker that fetched "
-            f"them has been replaced, {unlock}    lets them run again; otherwise they run twice"
+            f"{evidence}, and no worker's connection is older than that. If the worker that "
+            f"fetched them has been replaced, {unlock}    lets them run again; otherwise they run "
+            "twice"
         )
         return
     library = library_of(queue, activity)
@@ -166,7 +171,7 @@ def _locked(
         "jobs.locked",
         Severity.SERIOUS,
         "active jobs are locked by a worker that seems to be gone",
-        f"{seen}; {newer if named else 'no worker is connected'}",
+        f"{evidence}; {newer if named else 'no worker is connected'}",
         "A job only counts as stalled when its lock has expired, so a long lockDuration delays "
         "the recovery after a crash or restart. A worker that only reconnected looks the same.",
         f"{unlock}    lets a worker run them again; only if theirs is gone, or they run twice\n"
@@ -200,7 +205,7 @@ def _postponed(
 
 
 def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if a client has dated something after the server's present."""
+    """Yield a diagnosis if a client wrote a timestamp that is ahead of the server's clock."""
     jobs = (*history.pending, *history.completed, *history.failed)
     by_producer = [job.added for job in jobs if not job.is_scheduled]
     by_worker = [history.checked, *(job.started for job in jobs)]

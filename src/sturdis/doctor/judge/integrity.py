@@ -50,7 +50,7 @@ DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
 
 def report(problem: Problem, commands: Commands) -> Diagnosis | str:
     """Return a problem as a diagnosis, or as a note if it may be intended."""
-    seen = _seen(problem)
+    evidence = _seen(problem)
     steps = [
         f"{in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}    {note}"
         if words
@@ -58,39 +58,41 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
         for words, note in problem.cure
     ]
     if problem.kind not in DIAGNOSES:
-        return " ".join((f"{seen}. {problem.effect}", *steps[:1]))
+        return " ".join((f"{evidence}. {problem.effect}", *steps[:1]))
     name, severity, what = DIAGNOSES[problem.kind]
     return Diagnosis(
-        name, severity, what, seen, problem.effect, "\n".join(steps), kind=problem.kind.value
+        name, severity, what, evidence, problem.effect, "\n".join(steps), kind=problem.kind.value
     )
 
 
 def with_causes(
     problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Return `report`, with what the samples of the queue add to its cause and cure."""
-    found = report(problem, commands)
-    if isinstance(found, str):
-        return found
+    """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
+    finding = report(problem, commands)
+    if isinstance(finding, str):
+        return finding
     is_of_schedulers = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
     if is_of_schedulers and problem.count == len(problem.examples):  # a sample of them may vary
-        found = replace(found, subjects=tuple(f"scheduler {name}" for name in problem.examples))
+        finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
     if problem.kind is Kind.SCHEDULER_DEAD:
-        return _dead_scheduler(found, queue)
+        return _dead_scheduler(finding, queue)
     if problem.kind is Kind.SCHEDULER_OVERDUE and queue.history:
         late = [-job.due for job in queue.history.delayed if job.is_scheduled and job.due]
         return (
-            replace(found, since=since(activity, max(late))) if max(late, default=0) > 0 else found
+            replace(finding, since=since(activity, max(late)))
+            if max(late, default=0) > 0
+            else finding
         )
     if problem.kind is Kind.SCHEDULER_STRAY:
         strays = (
             "its scheduler was removed or changed",
             "a job that was retried or stalled added a second next job, as in older releases",
         )
-        do = f"{found.do}\nif they come back, upgrade the library"
-        return replace(found, why=f"{found.why} {possible(strays)}", do=do)
+        do = f"{finding.do}\nif they come back, upgrade the library"
+        return replace(finding, why=f"{finding.why} {possible(strays)}", do=do)
     if problem.kind is not Kind.JOB_LOST:
-        return found
+        return finding
     bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
     causes = (
         (bounces, "limiter.bounceBack, with which Bull drops each job above the limit"),
@@ -98,21 +100,21 @@ def with_causes(
         (activity.number("evicted_keys") > 0, "a list was evicted"),
         (True, "a client deleted a list or its entries"),
     )
-    why = f"{found.why} {possible(cause for applies, cause in causes if applies)}"
+    why = f"{finding.why} {possible(cause for applies, cause in causes if applies)}"
     # This step comes first because Bull would drop the repaired jobs again.
     first = in_code("remove bounceBack from the limiter if it is set; then:\n") if bounces else ""
-    return replace(found, why=why, do=first + found.do)
+    return replace(finding, why=why, do=first + finding.do)
 
 
-def _dead_scheduler(found: Diagnosis, queue: QueueSamples) -> Diagnosis:
+def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     merged = queue.history.of_kind("deduplicated", "debounced") if queue.history else ()
     if jobs := {event.job for event in merged if is_scheduled(event.job)}:
-        found = replace(
-            found,
-            seen=f"{found.seen}; an add was dropped as a duplicate of {some(jobs)}",
-            why=f"{found.why} A scheduler adds it while the previous job runs, so with a "
+        finding = replace(
+            finding,
+            seen=f"{finding.seen}; an add was dropped as a duplicate of {some(jobs)}",
+            why=f"{finding.why} A scheduler adds it while the previous job runs, so with a "
             "deduplication id it is dropped.",
-            do=f"{found.do}\n"
+            do=f"{finding.do}\n"
             + in_code(
                 "remove deduplication from the scheduler's job options and upsert it again, or it "
                 "stops again"
@@ -120,8 +122,8 @@ def _dead_scheduler(found: Diagnosis, queue: QueueSamples) -> Diagnosis:
         )
     if queue.after.legacy:
         legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
-        return replace(found, do=f"{found.do}\n{in_code(legacy)}")
-    return found
+        return replace(finding, do=f"{finding.do}\n{in_code(legacy)}")
+    return finding
 
 
 def _seen(problem: Problem) -> str:
@@ -135,25 +137,25 @@ def idle_groups(
     problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis if jobs are in groups of BullMQ Pro, and none of the queue was active."""
-    looks = queue.before, queue.after
-    if queue.after.is_paused or any(one.counts.get("active") for one in looks):
+    samples = queue.before, queue.after
+    if queue.after.is_paused or any(sample.counts.get("active") for sample in samples):
         return
     maxed = queue.history.limits.maxed_groups if queue.history else 0
     has_workers = bool(activity.workers_of(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
-    seen, causes = f"{_seen(problem)}; no job is active", []
+    evidence, causes = f"{_seen(problem)}; no job is active", []
     if not has_workers:
-        seen += "; no worker is connected"
+        evidence += "; no worker is connected"
         causes.append("the queue's workers have stopped")
     if maxed:
-        seen += f"; {maxed} groups are marked as maxed"
+        evidence += f"; {maxed} groups are marked as maxed"
         causes.append("a group's count of active jobs was not lowered when a job ended")
     yield Diagnosis(
         "groups.idle",
         SERIOUS,
         "jobs are waiting in groups of BullMQ Pro",
-        seen,
+        evidence,
         f"{problem.effect} {possible(causes)}",
         "make sure that a worker runs; queue.getGroups() shows the status of each group\n"
         f"{queue_task(commands, 'check', queue.queue)}    counts the jobs",

@@ -41,7 +41,7 @@ __all__ = [
 ]  # fmt: skip
 
 QUEUES_SHOWN = 5
-"""Released name; `cli/diagnoses` now groups the findings of many queues."""
+"""Unused; kept because earlier releases exported it."""
 
 NOTES_SHOWN = 8
 
@@ -50,11 +50,13 @@ REFUSED_WRITES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield the problems that both samples of a queue show, one for each queue."""
-    for queue, found in _findings(activity, commands):
-        if isinstance(found, Diagnosis):
-            yield found.about(queue)
+    for queue, finding in _findings(activity, commands):
+        if isinstance(finding, Diagnosis):
+            yield finding.about(queue)
     yield from connections.diagnose_timeouts(activity)
-    yield from (one for one in load.diagnose(activity, commands) if isinstance(one, Diagnosis))
+    yield from (
+        finding for finding in load.diagnose(activity, commands) if isinstance(finding, Diagnosis)
+    )
     yield from _flushed(activity, commands)
     yield from abandoned.diagnose(activity, commands)
     yield from _failing_scripts(activity, commands)
@@ -78,7 +80,7 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
 
 
 def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
-    """Return what explains the behaviour of queues, but may be intended."""
+    """Return notes on behaviour of the queues that is unusual but may be intended."""
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
     notes: list[str] = []
     finding_ids: dict[Queue, set[str]] = {}
@@ -110,7 +112,7 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
         )
     else:
         notes += connections.missing_producers(activity)
-    notes += (one for one in load.diagnose(activity, commands) if isinstance(one, str))
+    notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, str))
     if isinstance(activity.check, KeyCheck) and queues:
         notes += integrity.coverage_note(activity.check, commands)
     return tuple(notes)
@@ -127,11 +129,11 @@ def _without_abandoned(
 
 
 def is_only_paused(activity: ServerActivity) -> bool:
-    """Return whether all keys of older releases are just how those releases pause a queue."""
+    """Return whether all legacy-format keys are just the normal pause of Bull or BullMQ 1 to 5."""
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
-    older = [one.after for one in queues if one.after.older]
+    older = [queue.after for queue in queues if queue.after.older]
     return bool(older) and all(
-        one.is_paused and (one.is_of_bull or one.major in range(1, 6)) for one in older
+        sample.is_paused and (sample.is_of_bull or sample.major in range(1, 6)) for sample in older
     )
 
 
@@ -145,15 +147,15 @@ def _findings(
         if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in summarized:
             problems.setdefault(problem.queue, []).append(problem)
     for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
-        own = problems.pop(queue.queue, [])
+        own_problems = problems.pop(queue.queue, [])
         if not queue.is_examined:
             continue
-        findings = _of_queue(queue, own, activity, commands)
-        for one in expected.obey(findings, queue, activity, commands):
-            if isinstance(one, Diagnosis):
-                yield queue.queue, defects.with_defects(one, queue, activity)
+        findings = _of_queue(queue, own_problems, activity, commands)
+        for finding in expected.obey(findings, queue, activity, commands):
+            if isinstance(finding, Diagnosis):
+                yield queue.queue, defects.with_defects(finding, queue, activity)
             else:
-                yield queue.queue, one
+                yield queue.queue, finding
     for name, left in problems.items():
         yield from ((name, integrity.report(problem, commands)) for problem in left)
 
@@ -176,25 +178,25 @@ def _of_queue(
         if problem.kind is Kind.JOB_GROUPED and sees_workers:
             idle = list(integrity.idle_groups(problem, queue, activity, commands))
             checked += idle or [integrity.report(problem, commands)]
-        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # else that is its cause
+        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # `flow` has the cause
             checked.append(integrity.with_causes(problem, queue, activity, commands))
     yield from checked
     if Kind.KEY_TYPE in kinds:  # the probable cause goes first
         yield from map(_after_wrong_type, flow)
-    known = {one.id for one in checked if isinstance(one, Diagnosis)}
+    known = {finding.id for finding in checked if isinstance(finding, Diagnosis)}
     if is_displaced:
         known.add("jobs.missing")
     sampled = (*_counter(queue, commands), *_misplaced(queue, activity, commands), *_legacy(queue))
-    yield from (one for one in sampled if one.id not in known)
+    yield from (finding for finding in sampled if finding.id not in known)
 
 
-def _after_wrong_type(found: Diagnosis | str) -> Diagnosis | str:
-    if isinstance(found, str) or found.id not in ("workers.none", "workers.idle"):
-        return found
+def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
+    if isinstance(finding, str) or finding.id not in ("workers.none", "workers.idle"):
+        return finding
     return replace(
-        found,
-        why=f"A script that fails on the key of the wrong type can stop a worker. {found.why}",
-        do=f"first do as keys.type says; then {found.do}",
+        finding,
+        why=f"A script that fails on the key of the wrong type can stop a worker. {finding.why}",
+        do=f"first do as keys.type says; then {finding.do}",
     )
 
 
@@ -204,15 +206,17 @@ def _of_flow(
     """Yield why the jobs of a queue do not move, or too slowly; a cause replaces its symptoms."""
     holding = list(held.diagnose(queue, activity, commands))
     why = waiting.explain(queue, activity, commands)
-    is_locked = any(isinstance(one, Diagnosis) and one.id == "jobs.locked" for one in holding)
+    is_locked = any(
+        isinstance(finding, Diagnosis) and finding.id == "jobs.locked" for finding in holding
+    )
     if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
         why = None
     overlong = [] if is_locked else list(trends.overlong(queue, commands, activity))
     if isinstance(why, Diagnosis):
         yield why
-        yield from (one for one in overlong if isinstance(one, Diagnosis))
+        yield from (finding for finding in overlong if isinstance(finding, Diagnosis))
     else:
-        hangs = queue.stands_still and any(isinstance(one, Diagnosis) for one in overlong)
+        hangs = queue.stands_still and any(isinstance(finding, Diagnosis) for finding in overlong)
         if not (hangs or is_locked):
             backlog = trends.backlog(queue, activity, commands)
             why = backlog if isinstance(backlog, Diagnosis) else why or backlog
@@ -229,7 +233,7 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     before, after = activity.script_errors
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
     wrong_type = replies.errors(activity.after, "WRONGTYPE")
-    is_stopped = any(one.stands_still and not one.after.is_worked_on for one in queues)
+    is_stopped = any(queue.stands_still and not queue.after.is_worked_on for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
     causes = ["different releases of BullMQ or Bull use one queue"]
@@ -318,7 +322,7 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
 def _misplaced(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    """Yield what the ends of a queue's lists show, which a sample of all keys may miss."""
+    """Yield missing and duplicate jobs at the ends of the lists, which a key sample may miss."""
     check = f"{queue_task(commands, 'check', queue.queue)}    finds all of them, and the repair"
     if ids := queue.before.missing & queue.after.missing:
         causes = ["it was deleted, evicted or has expired"]
@@ -376,17 +380,17 @@ REMOVE_SECOND = (
 """Scripts that earlier releases advised; `queues repair` has taken their place."""
 
 CHURN = 10.0
-"""Connections a second that are closed and reopened; BullMQ's clients keep theirs for life."""
+"""Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
 
 LEAKED = 100
-"""Unnamed idle connections of one host, as left by an application that creates a Queue per request;
-the alert RedisConnectionsHigh fires at as many."""
+"""Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
+RedisConnectionsHigh has the same threshold."""
 
 LEAK_IDLE = 60
 """Seconds without a command from which a connection is idle."""
 
 UNREAD = 16 << 20
-"""Bytes of unread replies that are reported."""
+"""Minimum size of a client's output buffer that is reported, in bytes."""
 
 MONITOR = "O"
 """The flag of a connection in MONITOR mode."""
@@ -400,9 +404,11 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     yield from _unread(clients, commands)
     # Early releases of Bull 3 name another connection of a worker than the one that fetches.
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
-    of_bull = (activity.workers_of(one.queue) for one in queues if one.after.is_of_bull)
+    of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
     hosts = {client.host for named in of_bull for client in named}
-    others = [one for one in clients if one.host not in hosts or one.command != "brpoplpush"]
+    others = [
+        client for client in clients if client.host not in hosts or client.command != "brpoplpush"
+    ]
     yield from _nameless(others, commands)
 
 
@@ -473,17 +479,17 @@ def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis
 
 
 def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    found = [client for client in clients if client.is_nameless_worker]
-    if not found:
+    nameless = [client for client in clients if client.is_nameless_worker]
+    if not nameless:
         return
     kinds = Counter(
-        f"{client.command} by {client.library or 'an unknown library'}" for client in found
+        f"{client.command} by {client.library or 'an unknown library'}" for client in nameless
     )
     yield Diagnosis(
         "clients.contract",
         Severity.MINOR,
         "workers have no name",
-        f"{len(found)} connections: "
+        f"{len(nameless)} connections: "
         + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
         "BullMQ names its workers' connections, so that they can be counted by queue. Bull 3, a "
         "client without CLIENT SETNAME, or an ACL that forbids it leaves them unnamed, and nobody "

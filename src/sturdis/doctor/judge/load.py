@@ -21,7 +21,7 @@ from sturdis.units import lasting, printable
 
 
 class Feature(NamedTuple):
-    """What makes BullMQ or Bull spend time in some commands."""
+    """A feature of BullMQ or Bull, and the Redis commands that it makes expensive."""
 
     commands: tuple[str, ...]
     states: tuple[str, ...]
@@ -82,16 +82,17 @@ SCRIPT = Feature(
 )  # fmt: skip
 
 BUSY_SHARE = 0.25
-"""Share of one core from which the load is explained. Redis runs all commands on one."""
+"""Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
 
 COSTLY_SHARE, LONG_LIST = 0.1, 1_000
-"""The same for a command whose cost grows with a list, and the jobs from which that is long."""
+"""A lower CPU threshold, which applies if a command searches at least `LONG_LIST` jobs."""
 
 COSTLY_SECONDS = 0.0005
-"""Mean time of a command from which its cost depends on the data; others take a hundredth."""
+"""Minimum mean duration of a costly command. O(1) commands take about a hundredth of this."""
 
 BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
-"""A slow command is a problem if it took the first time once, or the second that many times."""
+"""SLOWLOG is reported for one entry of `BLOCKED_SECONDS`, or `REPEATED` entries of
+`REPEATED_SECONDS`."""
 
 RECENT_SECONDS = 600
 """Age up to which an entry of SLOWLOG counts."""
@@ -100,10 +101,11 @@ QUIET_SECONDS = 120
 """Time without a slow command after which the earlier ones are history."""
 
 SPINNING, SPINNING_EACH = 100, 10
-"""Fetches a second that find no job, in all and for each worker; an idle one makes 0.2."""
+"""Empty fetches per second that count as busy polling, in total and per worker. A normal idle
+worker makes 0.2."""
 
 IDLE_COMMANDS = 50
-"""Commands a second from which those of idle workers are explained."""
+"""Minimum commands per second for a note on the cost of idle workers."""
 
 
 class Usage(NamedTuple):
@@ -115,7 +117,7 @@ class Usage(NamedTuple):
 
 def usage(load: Load) -> dict[str, Usage]:
     """Return the commands that were called during the measurement."""
-    found = {}
+    by_command = {}
     for field, value in load.after.items():
         if field.startswith("cmdstat_"):
             old, new = replies.parts(load.before.get(field, "")), replies.parts(value)
@@ -123,12 +125,12 @@ def usage(load: Load) -> dict[str, Usage]:
                 replies.number(new, n) - replies.number(old, n) for n in ("calls", "usec")
             )
             if calls > 0:
-                found[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
-    return found
+                by_command[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
+    return by_command
 
 
 def cpu_share(load: Load) -> float:
-    """Return the share of one core that the server used; 0: not visible.
+    """Return the share of one core that the server used; 0 if not visible.
 
     The times of commands are wall time, and also grow on a machine that is busy with other work.
     """
@@ -143,7 +145,7 @@ def cpu_share(load: Load) -> float:
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
-    """Yield a diagnosis for load that does no work, and a note on other load."""
+    """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
     load = activity.load
     if load is None or load.seconds <= 0 or not (_queues(activity) or activity.listened_to):
         return
@@ -217,7 +219,7 @@ def _moves(used: Mapping[str, Usage]) -> int:
 
 def _readers(activity: ServerActivity) -> int:
     clients = () if isinstance(activity.clients, Unseen) else activity.clients
-    return sum(one.has_fetched for one in clients)
+    return sum(client.has_fetched for client in clients)
 
 
 def _restless(activity: ServerActivity) -> list[Queue]:
@@ -225,7 +227,7 @@ def _restless(activity: ServerActivity) -> list[Queue]:
     return [
         queue
         for queue in activity.listened_to
-        if any(one.has_fetched and not one.idle for one in activity.workers_of(queue))
+        if any(worker.has_fetched and not worker.idle for worker in activity.workers_of(queue))
     ]
 
 
@@ -240,7 +242,7 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         "the application calls getNextJob() in a loop",
         "a worker's clock is ahead, or releases that do not fit together share the queue",
     )
-    found = Diagnosis(
+    diagnosis = Diagnosis(
         "load.polling",
         Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
         "workers ask for jobs without a pause",
@@ -250,14 +252,14 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         "synchronize the workers' clocks, and run the same release everywhere\n"
         + in_code("remove drainDelay, or set it to 5 or more"),
     )
-    return found.about(restless[0]) if len(restless) == 1 else found
+    return diagnosis.about(restless[0]) if len(restless) == 1 else diagnosis
 
 
 def _costly(
     load: Load, used: Mapping[str, Usage], activity: ServerActivity, commands: Commands
 ) -> Diagnosis | None:
-    """Explain a busy server by a command that takes long, and much of its time."""
-    known = [(name, one) for one in FEATURES for name in one.commands if name in used]
+    """Return a diagnosis if one slow command accounts for much of the server's CPU time."""
+    known = [(name, feature) for feature in FEATURES for name in feature.commands if name in used]
     if not known:
         return None
     name, feature = max(known, key=lambda pair: used[pair[0]].seconds)
@@ -270,18 +272,18 @@ def _costly(
         is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
     if not is_cause or calls < REPEATED or seconds / calls < COSTLY_SECONDS:
         return None
-    seen = (
+    evidence = (
         f"the server used {share:.0%} of a core; {name.upper()} ran {calls / load.seconds:.0f} "
         f"times a second, for {1000 * seconds / calls:.1f} ms each"
     )
-    logged = [one for one in load.slow if one.command == name and one.age < RECENT_SECONDS]
-    queue = next(filter(None, (_queue_of(one, activity) for one in logged)), None)
+    logged = [entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS]
+    queue = next(filter(None, (_queue_of(entry, activity) for entry in logged)), None)
     if queue is not None:
-        seen += f", on keys of {queue}"
+        evidence += f", on keys of {queue}"
     elif longest:
         queue = longest.queue
-        seen += f", probably for {queue}, which has {_jobs(feature, longest):,} jobs to search"
-    return _diagnosis("costly commands keep the server busy", seen, feature, queue, commands)
+        evidence += f", probably for {queue}, which has {_jobs(feature, longest):,} jobs to search"
+    return _diagnosis("costly commands keep the server busy", evidence, feature, queue, commands)
 
 
 def _jobs(feature: Feature, queue: QueueSamples) -> int:
@@ -289,18 +291,18 @@ def _jobs(feature: Feature, queue: QueueSamples) -> int:
 
 
 def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
-    queues = [one for one in _queues(activity) if _jobs(feature, one) >= LONG_LIST]
-    return max(queues, key=lambda one: _jobs(feature, one), default=None)
+    queues = [queue for queue in _queues(activity) if _jobs(feature, queue) >= LONG_LIST]
+    return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
 
 
 def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
     """Return the queue of an entry's key. SLOWLOG does not record the database."""
     bases = {queue.base for queue in holding(entry.key.encode())}
-    return next((one.queue for one in _queues(activity) if one.queue.base in bases), None)
+    return next((queue.queue for queue in _queues(activity) if queue.queue.base in bases), None)
 
 
 def _diagnosis(
-    what: str, seen: str, feature: Feature, queue: Queue | None, commands: Commands
+    what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
 ) -> Diagnosis:
     why = f"{feature.why} Meanwhile all other clients wait, and their locks may expire."
     do = in_code(feature.do)
@@ -309,62 +311,70 @@ def _diagnosis(
     elif "keys" in feature.commands:
         do = f"stop that client, or give it another server\n{do}"
     if queue is None:
-        return Diagnosis("load.costly", Severity.SERIOUS, what, seen, why, do)
+        return Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
     do = f"{queue_task(commands, 'show', queue)}    shows how long its lists are\n{do}"
-    return Diagnosis("load.costly", Severity.SERIOUS, what, seen, why, do).about(queue)
+    return Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do).about(queue)
 
 
 def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each queue whose commands have held up the server, and for KEYS."""
     by_queue: dict[Queue | None, list[SlowCommand]] = {}
     for entry in load.slow:
-        is_known = any(entry.command in one.commands for one in (*FEATURES, SCRIPT))
+        is_known = any(entry.command in feature.commands for feature in (*FEATURES, SCRIPT))
         if is_known and entry.age < RECENT_SECONDS and entry.seconds >= REPEATED_SECONDS:
             queue = None if entry.command == "keys" else _queue_of(entry, activity)
             if queue or entry.command == "keys":
                 by_queue.setdefault(queue, []).append(entry)
     for queue, entries in by_queue.items():
-        worst = max(entries, key=lambda one: one.seconds)
+        worst = max(entries, key=lambda entry: entry.seconds)
         if worst.seconds < BLOCKED_SECONDS and len(entries) < REPEATED:
             continue
         # A command within a script has an entry of its own, which says more.
-        names = {one.command for one in entries if 2 * one.seconds >= worst.seconds}
-        feature = next((one for one in FEATURES if names.intersection(one.commands)), SCRIPT)
-        seen = (
+        names = {entry.command for entry in entries if 2 * entry.seconds >= worst.seconds}
+        feature = next(
+            (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
+        )
+        evidence = (
             f"{f'{queue}: ' if queue else ''}{len(entries)} slow commands, the last one "
             f"{lasting(entries[0].age)} ago; {printable(worst.command.upper())} from "
             f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f} s"
         )
-        found = _diagnosis("single commands block the server", seen, feature, queue, commands)
+        diagnosis = _diagnosis(
+            "single commands block the server", evidence, feature, queue, commands
+        )
         # Commands that recur are not over before a pause as long as their whole series.
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
-            found = as_history(found, "single commands have blocked the server earlier")
-        yield replace(found, since=since(activity, entries[-1].age))
+            diagnosis = as_history(diagnosis, "single commands have blocked the server earlier")
+        yield replace(diagnosis, since=since(activity, entries[-1].age))
 
 
 def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
     """Yield a note on load that may be intended: that of jobs, of polling, or of idle workers."""
     share = cpu_share(load)
     ours = _calls(used, "info")
-    rate = (sum(one.calls for one in used.values()) - ours) / load.seconds
+    rate = (sum(command.calls for command in used.values()) - ours) / load.seconds
     # Each read of an idle worker is followed by a script of about ten commands.
     is_polling = 20 * _calls(used, *WORKERS_WAIT_IN) >= rate * load.seconds
     if share >= BUSY_SHARE:
         inner = sorted(used.keys() - set(SCRIPT.commands), key=lambda name: -used[name].seconds)
-        seen = f"the server used {share:.0%} of a core for {rate:,.0f} commands a second"
-        counter = {one.name: one.after.counter - one.before.counter for one in _queues(activity)}
+        evidence = f"the server used {share:.0%} of a core for {rate:,.0f} commands a second"
+        counter = {
+            queue.name: queue.after.counter - queue.before.counter for queue in _queues(activity)
+        }
         added = sum(max(0, jobs) for jobs in counter.values())
         if 100 * _moves(used) < rate * load.seconds:
             top = ", ".join(name.upper() for name in inner[:3])
             yield (
-                f"{seen}, mostly {printable(top)}, but few jobs moved: a client polls, as with "
+                f"{evidence}, mostly {printable(top)}, but few jobs moved: a client polls, as with "
                 "getJobCounts(), getJobs() or getState(), or another application uses the server"
             )
         elif added:
             name = max(counter, key=counter.__getitem__)
-            yield f"{seen}; {counter[name] / added:.0%} of the new jobs went to {name}"
-        elif busy := [one.name for one in _queues(activity) if one.after.counts.get("active")]:
-            yield f"{seen}; workers are processing the jobs of {some(busy)}"
+            yield f"{evidence}; {counter[name] / added:.0%} of the new jobs went to {name}"
+        elif busy := [
+            queue.name for queue in _queues(activity) if queue.after.counts.get("active")
+        ]:
+            yield f"{evidence}; workers are processing the jobs of {some(busy)}"
     elif is_polling and rate >= IDLE_COMMANDS and not _moves(used):
         yield _idle_note(rate, _calls(used, *WORKERS_WAIT_IN) / load.seconds, activity)
 
@@ -372,13 +382,13 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
 def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
     """Return what idle workers cost, given the commands and the blocking reads a second."""
     daily = round(commands * 86_400, -5)
-    seen = f"no job moved, but idle workers cause about {daily:,.0f} commands a day"
+    evidence = f"no job moved, but idle workers cause about {daily:,.0f} commands a day"
     if reads > 2 * _readers(activity) and (restless := _restless(activity)):
         return (
-            f"{seen}: those of {some(map(str, restless))} ask {reads:.0f} times a second. Their "
-            "drainDelay is in seconds; 5 or more delays no job, since a new one wakes them"
+            f"{evidence}: those of {some(map(str, restless))} ask {reads:.0f} times a second. "
+            "Their drainDelay is in seconds; 5 or more delays no job, since a new one wakes them"
         )
     return (
-        f"{seen}, each Worker object its share. A higher drainDelay and stalledInterval lower "
+        f"{evidence}, each Worker object its share. A higher drainDelay and stalledInterval lower "
         "that; so do fewer workers with a higher concurrency"
     )

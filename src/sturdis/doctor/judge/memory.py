@@ -17,24 +17,24 @@ from sturdis.report import Severity
 from sturdis.units import human_bytes
 
 SHOWN = 6
-"""Parts of the data that are listed, the largest first."""
+"""Maximum number of memory consumers listed in a finding."""
 
 FRAGMENTED = 1.5
-"""Resident bytes per byte in use that are reported; Redis' activedefrag begins at 1.1."""
+"""Minimum ratio of RSS to used memory that is reported; activedefrag begins at 1.1."""
 
 FRAGMENTED_BYTES = 256 << 20
-"""Smallest difference that is reported: small servers always look fragmented."""
+"""Minimum excess of RSS over used memory, since small servers always look fragmented."""
 
 BUFFERS_PERCENT = 10
-"""Client buffers that are reported, in per cent of maxmemory."""
+"""Minimum size of client buffers that is reported, in per cent of maxmemory."""
 
 BUFFERS_BYTES = 32 << 20
 
 WORTH_CLEANING = 1 << 20
-"""Bytes from which deleting them is suggested."""
+"""Minimum size in bytes of jobs or events for which a cleanup is suggested."""
 
 GROWN_BYTES = 32 << 20
-"""Finished jobs or events of a queue that are worth limiting before memory is full."""
+"""Size of a queue's finished jobs or events at which a retention limit is advised early."""
 
 DELETABLE = ("completed", "events")
 """Parts of a queue that `doctor --free-memory` deletes."""
@@ -42,7 +42,7 @@ DELETABLE = ("completed", "events")
 RETENTION = {"completed": "removeOnComplete", "failed": "removeOnFail"}
 
 KEPT_JOBS = 1_000
-"""Most finished jobs, or events, that a full server is advised to keep of a queue."""
+"""Upper bound of the retention count that is advised for finished jobs or events."""
 
 FULL_PERCENT = 95
 """Share of maxmemory from which writes are about to be refused, if they are not yet."""
@@ -55,23 +55,23 @@ def is_full(activity: ServerActivity) -> bool:
 
 
 def used(activity: ServerActivity) -> str:
-    """Return for people how much of maxmemory is in use: `38.2Mi of 38.4Mi`."""
+    """Describe how much of maxmemory is in use: `38.2Mi of 38.4Mi`."""
     counted = counted_memory(activity.after)
     return f"{human_bytes(counted)} of {human_bytes(activity.number('maxmemory'))}"
 
 
 def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
     """Return what can be deleted without losing work, the largest first, with its queue."""
-    found = [
+    parts = [
         (share.queue, share)
         for share in shares
         if share.queue and share.kind in DELETABLE and share.size >= WORTH_CLEANING
     ]
-    return sorted(found, key=lambda part: -part[1].size)
+    return sorted(parts, key=lambda part: -part[1].size)
 
 
 def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
-    """Add to the evidence what uses the memory."""
+    """Append the largest memory consumers to a diagnosis's evidence."""
     lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN]), _overhead(activity)]
     if activity.skipped:
         lines.append(activity.skipped)
@@ -79,7 +79,7 @@ def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
 
 
 def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
-    """Add to the advice what stops the growth, which a limit only turns into refused writes."""
+    """Append retention advice, since maxmemory alone only turns growth into refused writes."""
     large = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
     steps = (step for share in large for step in _stop_growth(share, activity))
     return replace(diagnosis, do="\n".join(dict.fromkeys((diagnosis.do, *steps))))
@@ -137,7 +137,7 @@ def _overhead(activity: ServerActivity) -> str:
 
 
 def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
-    """Yield what to do about memory under a queue's prefix that no job needs, or may not."""
+    """Yield advice for leaked or unrecognized keys under a queue's prefix."""
     if share.queue is None:
         return
     if share.kind.startswith("leak."):
@@ -148,7 +148,7 @@ def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
 
 
 def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
-    """Yield what to do about a part of the data that only its owner can judge."""
+    """Yield advice for failed jobs and keys outside queues, which the user may still need."""
     if share.queue is None:
         yield "set an expiry on keys outside queues (SET … EX), or keep them on another server"
     elif share.kind == "failed" and share.children:
@@ -165,7 +165,7 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
 
 
 def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
-    """Yield what keeps a part of the data from filling the memory again."""
+    """Yield advice that keeps these jobs or events from filling the memory again."""
     if share.queue is None:
         return
     again = f"or {share.what} keep filling the memory"

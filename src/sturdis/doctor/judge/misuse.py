@@ -26,7 +26,7 @@ OF_OTHER_LIBRARIES = {"retries": "attempts", "maxRetries": "attempts", "cron": "
 OF_WORKERS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
 
 RECENT_SECONDS = 3600
-"""For how long the end of a job is reported."""
+"""Maximum age of the jobs and events that these rules consider."""
 
 MOVES_ITSELF = (
     "the processor calls moveToCompleted() or moveToFailed(), which also fetches a job that nobody "
@@ -38,7 +38,7 @@ MOVES_ITSELF = (
 def diagnose(
     queue: QueueSamples, activity: ServerActivity | None = None
 ) -> Iterator[Diagnosis | str]:
-    """Yield diagnoses and notes on what the sampled jobs of a queue show of their application."""
+    """Yield findings for wrong job options, swallowed errors, duplicate adds and lock errors."""
     history = queue.history or History()
     jobs = (*history.pending, *history.completed, *history.failed)
     mistakes = {
@@ -83,8 +83,8 @@ def _meant(name: str) -> str | None:
 
 
 def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
-    completed = [one for one in history.of_kind("completed") if one.age < RECENT_SECONDS]
-    if jobs := [one.job for one in completed if one.returns_error]:
+    completed = [event for event in history.of_kind("completed") if event.age < RECENT_SECONDS]
+    if jobs := [event.job for event in completed if event.returns_error]:
         yield (
             f"{queue.name}: {len(jobs)} of the last {len(completed)} completed jobs returned what "
             f"looks like an error ({some(set(jobs))}); a job fails and is retried only if it throws"

@@ -1,4 +1,4 @@
-"""Nodes that do not report, and nodes that were declared off."""
+"""Diagnoses Kubernetes nodes that stopped reporting, and plans marking one as out of service."""
 
 import difflib
 from collections.abc import Iterator, Sequence
@@ -43,7 +43,7 @@ def is_silent(node: Manifest) -> bool:
 
 
 def is_declared(node: Manifest) -> bool:
-    """Return whether a node was declared off."""
+    """Return whether a node has the out-of-service taint."""
     return any(taint["key"] == OUT_OF_SERVICE for taint in taints(node))
 
 
@@ -79,11 +79,11 @@ HANG_SECONDS = 1000
 """How long Linux resends to a silent peer before it ends the connection, and some tolerance."""
 
 NOTICE_SECONDS = 90
-"""Longest time from a crash until Kubernetes marks the node, and some tolerance."""
+"""Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
 
 
 def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield that workers have been gone since a node was lost.
+    """Yield a diagnosis if workers have been inactive since a node was lost.
 
     Producers hang with them, so no job may be waiting that would show it.
     """
@@ -103,7 +103,7 @@ def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
-    """Return whether a queue's workers stopped just before a node was marked, `silent` s ago.
+    """Return whether work stopped just before a node became not ready, `silent` seconds ago.
 
     A worker's name shows nothing: BullMQ reopens the connection that reads, but not the other.
     """
@@ -120,19 +120,19 @@ def _hung(
     node: str, silent: float, queues: Sequence[QueueSamples], activity: ServerActivity
 ) -> Diagnosis:
     names = some(queue.name for queue in queues)
-    seen = (
+    evidence = (
         f"{names}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
         "waits for jobs or checks for stalled ones now"
     )
     severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
     if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
-        seen += f"; the server started {uptime} s ago"
+        evidence += f"; the server started {uptime} s ago"
         severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS} s, {do}"
     return Diagnosis(
         "clients.hung",
         severity,
         f"workers have not come back since node {node} was lost",
-        seen,
+        evidence,
         "Unless they ran on that node, they still wait on their connections to it. A lost node "
         "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
         f"{do}\nfor the next time, set proxy.everyNode: true in the spec\n"
@@ -159,10 +159,10 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
         )
     what = f"node {name} does not report, and pod {pod} is stuck on it"
     off = deployment.commands.sturdis("doctor", "--node-is-off", name)
-    seen = _evidence(deployment, node)
+    evidence = _evidence(deployment, node)
     if is_declared(node):
         return Diagnosis(
-            "node.silent", Severity.CRITICAL, what, f"{seen}; it is declared off",
+            "node.silent", Severity.CRITICAL, what, f"{evidence}; it is declared off",
             "It is declared off, and the pod has not left it yet.",
             f"{off}    follows the pod until it serves",
         )  # fmt: skip
@@ -173,7 +173,7 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             f"minute, if its {longhorn.POLICY} says so."
         )
     return Diagnosis(
-        "node.silent", Severity.CRITICAL, what, seen, f"{why} {TWO_WRITERS}",
+        "node.silent", Severity.CRITICAL, what, evidence, f"{why} {TWO_WRITERS}",
         f"{CHECK_MACHINE}. Only if it is: {off}. If it is only cut off: fix its network, and the "
         "pod continues where it is",
     )  # fmt: skip
@@ -225,7 +225,7 @@ def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
 
 
 def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
-    """Return for people since when a node has been silent, and its last report."""
+    """Describe since when a node has been silent, and its last report."""
     condition = readiness(node)
     began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
     if seconds is None:
@@ -235,7 +235,7 @@ def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
 
 
 def stuck_pod(deployment: DeploymentFacts) -> str:
-    """Return for people what the API server shows of a pod on a silent node."""
+    """Describe what the API server shows of a pod on a silent node."""
     pod = deployment.state.pod
     if pod is None:
         return "the pod is gone"
@@ -245,7 +245,7 @@ def stuck_pod(deployment: DeploymentFacts) -> str:
 
 
 def attached_volume(deployment: DeploymentFacts) -> str:
-    """Return for people the name of the pod's volume, and where it is attached."""
+    """Describe the name of the pod's volume, and where it is attached."""
     claim = deployment.state.claim
     name = ((claim or {}).get("spec") or {}).get("volumeName")
     if not name:
@@ -273,9 +273,9 @@ class NamedNode:
 
     name: str
     node: Manifest | None
-    """None: the cluster has no such node."""
+    """The Node object; None if the cluster has no node of that name."""
     names: Sequence[str] = ()
-    """The names of all nodes, if it has no such node."""
+    """The names of all nodes, for a suggestion; filled only if `node` is None."""
     pods: int | Unseen = 0
     """How many pods it has, in all namespaces."""
 
@@ -290,7 +290,7 @@ class NodeOffPlan:
     """Whether it has the taint already."""
     pod_name: str
     pod_uid: str | None
-    """None: the pod is not on that node."""
+    """The UID of the pod to delete; None if the pod is not on that node."""
     evidence: str
     pods: int | Unseen
     seconds: float
@@ -298,11 +298,11 @@ class NodeOffPlan:
     commands: Commands
     warnings: Sequence[str] = ()
     clients: str = ""
-    """What clients need once the pod serves again; empty: nothing."""
+    """Advice for clients once the pod serves again; empty if they recover by themselves."""
 
     @property
     def again(self) -> str:
-        """The command that starts it again, or continues it."""
+        """The command that repeats or resumes this plan."""
         return self.commands.sturdis("doctor", "--node-is-off", self.node)
 
     def __str__(self) -> str:

@@ -20,18 +20,18 @@ from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
 FAILING_PERCENT = 50
-"""Share of finished jobs that failed for good from which a queue is failing."""
+"""Minimum share of failures among finished jobs for `jobs.failing`."""
 
 FAILED_SECONDS = 7 * 86_400
-"""Age of the last failure up to which it counts."""
+"""A queue's failure rate is ignored once its newest failure is older than this."""
 
 RAISED_COUNTER = 1_000_000
-"""An id counter from here on is no count of jobs: a restore or a move may have raised it."""
+"""An id counter this high is not used as a job count: a restore or migration may have raised it."""
 
 HOUR, DAY = 3600, 86_400
 
 FEW = 3
-"""Jobs with the same fate that are no accident."""
+"""Minimum number of jobs with the same outcome that counts as a pattern."""
 
 STALLED = "job stalled more than allowable limit"
 
@@ -41,7 +41,7 @@ NO_HANDLER = "Missing process handler for job type"
 GROUPS_SHOWN = 3
 
 MIN_PUBLISHED_FAILURES = 5
-"""Failures within the seconds of listening from which their share is more than chance."""
+"""Minimum number of failures on Bull's Pub/Sub channels for a meaningful failure rate."""
 
 Failure = FailedJob
 
@@ -113,7 +113,7 @@ def diagnose(
             yield as_history(finding, RECOVERED)
         else:
             yield finding
-    others = [one for one in failures if not one.error.startswith(_LIBRARY_ERRORS)]
+    others = [failure for failure in failures if not failure.error.startswith(_LIBRARY_ERRORS)]
     if not explained or 2 * len(others) > len(failures):
         yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
@@ -135,21 +135,23 @@ def failures_of(queue: QueueSamples) -> list[Failure]:
 
 
 def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
-    """Return the groups of the jobs in `failed`; if that was not read, of the recent failures."""
+    """Return the jobs in `failed` grouped by error; sampled failures if the set was not read."""
     if queue.failed_groups is not None:
         return queue.failed_groups
     return grouped(failures_of(queue)) if queue.after.counts.get("failed") else ()
 
 
 def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
-    """Return the library's errors that have a finding of their own."""
+    """Return the prefixes of the library errors that are recent enough for their own finding."""
     return tuple(sign for sign in _LIBRARY_ERRORS if _current(failures, sign))
 
 
 def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
-    """Return the failures with an error, if there was one lately or a few within a day."""
-    found = [one for one in failures if one.error.startswith(sign) and one.age < DAY]
-    return found if len(found) >= FEW or (found and found[0].age < HOUR) else []
+    """Return the failures starting with `sign`, given one in the last hour or `FEW` in a day."""
+    matching = [
+        failure for failure in failures if failure.error.startswith(sign) and failure.age < DAY
+    ]
+    return matching if len(matching) >= FEW or (matching and matching[0].age < HOUR) else []
 
 
 def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
@@ -173,7 +175,7 @@ def _has_custom_ids(queue: QueueSamples) -> bool:
 def group_lines(
     queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands
 ) -> Iterator[str]:
-    """Yield the first groups, each with the command that retries it, and what is left out."""
+    """Yield lines for the first error groups, their retry commands, and the number omitted."""
     kept = {group.signature: group.jobs for group in kept_groups(queue)}
     for group in groups[:GROUPS_SHOWN]:
         # An error is the application's text, so it never shares a line with a command.
@@ -201,7 +203,7 @@ def _retry_groups(queue: QueueSamples, groups: Sequence[FailureGroup], commands:
 
 
 def _retry_sign(queue: QueueSamples, sign: str, commands: Commands) -> str:
-    """Return how to retry the jobs whose error begins with one of the library's."""
+    """Return the advice to retry the jobs whose error starts with `sign`."""
     groups = [group for group in kept_groups(queue) if group.reason.startswith(sign)]
     if groups and queue.failed_groups is not None:
         return _retry_groups(queue, groups, commands)
@@ -209,7 +211,7 @@ def _retry_sign(queue: QueueSamples, sign: str, commands: Commands) -> str:
 
 
 ONE_INCIDENT_SECONDS = 90
-"""Time within which the stalls of one restart are found: a lock's life, and two checks."""
+"""Stalls within this span may stem from one restart: lockDuration plus two stalled checks."""
 
 
 def _stalling(
@@ -220,37 +222,41 @@ def _stalling(
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
     failed = _current(failures, STALLED)
-    stalls = _stalls(history) | {one.job: one.age for one in failed}
+    stalls = _stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
     newest = min(stalls.values())
     fetched = newest + _ran(history)
-    seen = f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
+    evidence = (
+        f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
+    )
     workers, library = activity.workers_of(queue.queue), library_of(queue, activity)
-    survived = bool(workers) and all((one.age or 0) + 1 > fetched for one in workers)
+    survived = bool(workers) and all((worker.age or 0) + 1 > fetched for worker in workers)
     # Jobs that lose their worker or server together stall once, and at about the same time.
     is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
     is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and not survived
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield (
-            f"{seen}; they may run twice, or fail by maxStalledCount. If no worker was restarted "
-            f"then, one did not renew its locks, as when a job blocks the event loop; "
+            f"{evidence}; they may run twice, or fail by maxStalledCount. If no worker was "
+            f"restarted then, one did not renew its locks, as when a job blocks the event loop; "
             f"{in_code(_longer_locks(library))}"
         )
         return
     if failed:
-        seen += f"; {len(failed)} failed with `{STALLED}`"
+        evidence += f"; {len(failed)} failed with `{STALLED}`"
     # Ages are whole seconds, so a worker that is restarted at once looks like the first one.
-    survived = survived and all((one.age or 0) - SAME_TIME_SECONDS > fetched for one in workers)
+    survived = survived and all(
+        (worker.age or 0) - SAME_TIME_SECONDS > fetched for worker in workers
+    )
     if survived:
-        seen += "; its workers have been connected since before that"
+        evidence += "; its workers have been connected since before that"
     causes = _stall_causes(history, stalls, activity, library, survived=survived)
     do = _stall_advice(library, survived=survived)
     yield Diagnosis(
         "jobs.stalling",
         Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         "jobs fail by stalling" if failed else "jobs stall, and run again",
-        seen,
+        evidence,
         f"{STALLING} {possible(causes)}",
         f"{do}\n{_retry_sign(queue, STALLED, commands)}" if failed else do,
         since=since(activity, max(stalls.values())),
@@ -284,7 +290,7 @@ def _stall_causes(
     survived: bool,
 ) -> list[str]:
     uptime = activity.number("uptime_in_seconds")
-    starts = (one.age for one in history.of_kind("active") if one.job in stalls)
+    starts = (event.age for event in history.of_kind("active") if event.job in stalls)
     restarted = min(stalls.values()) < uptime < max(starts, default=0) - 1
     causes = (
         (activity.number("evicted_keys") > 0, "the server has evicted keys, such as locks"),
@@ -310,7 +316,7 @@ CLOSE_WORKERS = "await worker.close() on SIGTERM"
 
 
 def _stalls(history: History) -> dict[str, float]:
-    """Return when each job stalled last, within an hour."""
+    """Return the seconds since each job's last stall, for stalls within the last hour."""
     jobs = (*history.completed, *history.pending)
     stalls = {job.id: job.started for job in jobs if job.stalls and job.started is not None}
     stalls |= {event.job: event.age for event in history.of_kind("stalled")}
@@ -318,7 +324,7 @@ def _stalls(history: History) -> dict[str, float]:
 
 
 def _ran(history: History) -> float:
-    """Return how long the last stalled job had been active; without events, the usual time."""
+    """Return the seconds that the last stalled job was active; an estimate without events."""
     started: dict[str, float] = {}
     ran = float(ONE_INCIDENT_SECONDS)
     for event in history.events:
@@ -333,22 +339,22 @@ def _known(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     for known in KNOWN_ERRORS:
-        if found := _current(failures, known.sign):
-            detail = _handlers(queue, found[0]) if known.sign == NO_HANDLER else ""
+        if matching := _current(failures, known.sign):
+            detail = _handlers(queue, matching[0]) if known.sign == NO_HANDLER else ""
             yield Diagnosis(
                 "jobs.aborted",
                 Severity.SERIOUS,
                 "the queue's library fails jobs",
-                f"{queue.name}: {len(found)} recent jobs failed, the last one "
-                f"{lasting(found[0].age)} ago: {printable(found[0].error)}",
+                f"{queue.name}: {len(matching)} recent jobs failed, the last one "
+                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
                 known.why + detail,
                 f"{known.do}\n{_retry_sign(queue, known.sign, commands)}",
-                since=since(activity, found[-1].age),
+                since=since(activity, matching[-1].age),
             )
 
 
 def _handlers(queue: QueueSamples, failure: Failure) -> str:
-    """Return what the completed jobs show of who lacks the handler for a failed one."""
+    """Return a sentence on why Bull found no handler, inferred from jobs of the same name."""
     name = failure.error.removeprefix(NO_HANDLER).strip()
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]
@@ -364,7 +370,7 @@ def _handlers(queue: QueueSamples, failure: Failure) -> str:
 
 
 def failure_share(queue: QueueSamples) -> Failures | None:
-    """Return how many of the last jobs failed; None: too few did, or that is unknown."""
+    """Return how many of the last jobs failed; None if too few did, or that is unknown."""
     history, published = queue.history or History(), queue.published
     if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
         return Failures(failed, failed + published.completed, 0)
@@ -388,7 +394,7 @@ def _failing(
         return
     recent = grouped(failures)
     error = recent[0].reason if recent else headline(share.reason)
-    seen = (
+    evidence = (
         f"{queue.name}: {share.failed} of the last {share.finished} jobs failed for good, the last "
         f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
     )
@@ -404,7 +410,7 @@ def _failing(
     why = "They have used up their attempts, and are not processed again by themselves."
     began = since(activity, failures[-1].age if failures else None)
     finding = Diagnosis(
-        "jobs.failing", Severity.CRITICAL, "most jobs fail", seen, why, do, since=began
+        "jobs.failing", Severity.CRITICAL, "most jobs fail", evidence, why, do, since=began
     )
     is_over = _has_recovered(
         queue.history or History(), failures[0].age if failures else share.last
@@ -432,12 +438,12 @@ def _retrying(
     all_fail = len(jobs) >= FEW and not succeeds
     if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:
         return
-    seen = (
+    evidence = (
         f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled unfinished jobs have failed "
         f"before; job {printable(worst.id)} in attempt {worst.attempts}"
     )
     if worst.due is not None and worst.due > 0:
-        seen += f", and its next attempt is in {lasting(worst.due)}"
+        evidence += f", and its next attempt is in {lasting(worst.due)}"
     do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
     if worst.due is not None:
         promote = queue_task(commands, "promote", queue.queue, worst.id)
@@ -446,7 +452,7 @@ def _retrying(
         "jobs.retrying",
         Severity.SERIOUS if all_fail else Severity.MINOR,
         "jobs fail, and wait for another attempt",
-        f"{seen}: {printable(worst.error)}",
+        f"{evidence}: {printable(worst.error)}",
         "Until its attempts are used up, a job that throws counts as delayed or waiting, not as "
         "failed. An exponential backoff doubles the delay each time.",
         do,
@@ -459,21 +465,23 @@ def _looping(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis if a job is put back again and again, and nothing else completes."""
-    ended = {one.job for one in history.of_kind("completed", "failed", "removed", "stalled")}
+    ended = {event.job for event in history.of_kind("completed", "failed", "removed", "stalled")}
     throwing = {job.id for job in history.pending if job.error}
-    fetched = [one for one in history.of_kind("active") if one.age < HOUR]
+    fetched = [event for event in history.of_kind("active") if event.age < HOUR]
     others = ended | throwing
-    counts = Counter(one.job for one in fetched if one.job not in others)
+    counts = Counter(event.job for event in fetched if event.job not in others)
     for job, times in counts.most_common(1):
         if times < MANY_ATTEMPTS:
             return
-        first = next(one.age for one in fetched if one.job == job)
-        seen = (
+        first = next(event.age for event in fetched if event.job == job)
+        evidence = (
             f"{queue.name}: job {printable(job)} was fetched and put back {times} times in "
             f"{lasting(first)}"
         )
-        if queue.after.waiting <= 1 or any(one.age < first for one in history.of_kind("completed")):
-            yield seen
+        if queue.after.waiting <= 1 or any(
+            event.age < first for event in history.of_kind("completed")
+        ):
+            yield evidence
             return
         fix = "let the processor give up by job.attemptsStarted"
         if library_of(queue, activity).is_node_bullmq:
@@ -482,7 +490,7 @@ def _looping(
             "jobs.looping",
             Severity.SERIOUS,
             "a job is put back again and again, and no other completes",
-            f"{seen}; {queue.after.waiting} jobs are waiting",
+            f"{evidence}; {queue.after.waiting} jobs are waiting",
             "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
             "job returns to the head of the queue.",
             f"{queue_task(commands, 'show', queue.queue, job)}    shows it\n{in_code(fix)}",
@@ -491,21 +499,25 @@ def _looping(
 
 
 LAST_ADDS = 10
-"""Calls of `add` by which a queue is judged."""
+"""Number of most recent adds that are checked for duplicates."""
 
 
 def _ignored(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis if new jobs are ignored, since a finished job still has their id."""
-    adds = [one for one in history.of_kind("added", "duplicated") if not is_scheduled(one.job)]
-    adds = [one for one in adds[-LAST_ADDS:] if one.age < DAY]
-    repeated = [one for one in adds if one.kind == "duplicated"]
+    adds = [
+        event for event in history.of_kind("added", "duplicated") if not is_scheduled(event.job)
+    ]
+    adds = [event for event in adds[-LAST_ADDS:] if event.age < DAY]
+    repeated = [event for event in adds if event.kind == "duplicated"]
     finished = {job.id: job.finished for job in history.duplicated if job.finished is not None}
-    ignored = [one for one in repeated if one.job in finished and finished[one.job] >= one.age]
+    ignored = [
+        event for event in repeated if event.job in finished and finished[event.job] >= event.age
+    ]
     has_failed = any(job.error and job.id in finished for job in history.duplicated)
     if ignored and (has_failed or 2 * len(ignored) >= len(adds) or adds[-1] in ignored):
-        blocking = sorted({one.job for one in ignored})
+        blocking = sorted({event.job for event in ignored})
         free = f"{queue_task(commands, 'remove', queue.queue, *blocking)}    frees these ids now"
         if any(job.has_custom_id and job.id not in blocking for job in history.completed):
             free += f"\n{_free_ids(queue, commands)}"
@@ -514,7 +526,7 @@ def _ignored(
             Severity.MINOR,
             "new jobs are ignored, since finished jobs have their jobId",
             f"{queue.name}: {len(ignored)} of the last {len(adds)} adds had the jobId of a "
-            f"finished job: {some({one.job for one in ignored})}",
+            f"finished job: {some({event.job for event in ignored})}",
             "While a job with that jobId is kept, completed or failed, add() reports success and "
             "adds nothing.",
             f"if they are meant to run again:\n{free}\n"
@@ -528,7 +540,7 @@ def _ignored(
     elif repeated:
         yield (
             f"{queue.name}: {len(repeated)} of the last {len(adds)} adds were ignored, with their "
-            f"data and delay, since a job had that jobId: {some({one.job for one in repeated})}"
+            f"data and delay, since a job had that jobId: {some({event.job for event in repeated})}"
         )
     elif not history.events:
         yield from _unaccounted(queue, history, commands)
@@ -546,7 +558,9 @@ def _free_ids(queue: QueueSamples, commands: Commands) -> str:
 def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> Iterator[str]:
     """Yield a note if Bull, which records no duplicates, has counted more adds than it has jobs."""
     finished = [job for job in (*history.completed, *history.failed) if not job.is_scheduled]
-    missing = min(one.counter - sum(one.counts.values()) for one in (queue.before, queue.after))
+    missing = min(
+        sample.counter - sum(sample.counts.values()) for sample in (queue.before, queue.after)
+    )
     if missing > 0 and finished and all(job.has_custom_id and job.is_kept for job in finished):
         yield (
             f"{queue.name}: {missing} of {queue.after.counter} adds left no job. They were "
@@ -558,17 +572,17 @@ def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> I
 
 
 def _dropped(queue: QueueSamples, history: History) -> Iterator[str]:
-    """Yield notes on jobs that the application itself keeps from running."""
-    recent = [one for one in history.events if one.age < HOUR and not is_scheduled(one.job)]
-    adds = [one for one in recent if one.kind in ("added", "deduplicated")][-LAST_ADDS:]
-    dropped = [one.detail for one in adds if one.kind == "deduplicated"]
+    """Yield notes on jobs that were deduplicated, or removed before they ran."""
+    recent = [event for event in history.events if event.age < HOUR and not is_scheduled(event.job)]
+    adds = [event for event in recent if event.kind in ("added", "deduplicated")][-LAST_ADDS:]
+    dropped = [event.detail for event in adds if event.kind == "deduplicated"]
     if 2 * len(dropped) >= max(1, len(adds)):
         yield (
             f"{queue.name}: {len(dropped)} of the last {len(adds)} adds were merged by their "
             f"deduplication id: {some(set(dropped))}"
         )
     unfinished = ("wait", "waiting", "paused", "prioritized", "delayed")
-    removed = [one for one in recent if one.kind == "removed" and one.detail in unfinished]
+    removed = [event for event in recent if event.kind == "removed" and event.detail in unfinished]
     if len(removed) >= FEW and not dropped:
         yield (
             f"{queue.name}: {len(removed)} jobs were removed by a client before they ran, the last "

@@ -34,7 +34,7 @@ KINDS = {
     "crash": ("pod.crash", "It keeps exiting, and is restarted after longer and longer delays."),
     "probe": ("pod.unready", "Until its probe succeeds, the Service sends no clients to the pod."),
 }
-"""The first word of `Trouble.about` to the id and the cause of a diagnosis."""
+"""Maps the first word of `Trouble.about` to a diagnosis's id and explanation."""
 
 
 def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -57,7 +57,7 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield that the archiver does not run, before a pod waits for it; then `not_serving` does."""
+    """Yield a diagnosis for a stopped archiver, unless `not_serving` already reports it."""
     state = deployment.state
     if state.pod is not None and kubernetes_troubles.is_restoring(state.pod):
         return
@@ -86,7 +86,7 @@ def _no_set(deployment: DeploymentFacts) -> Diagnosis:
 
 def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
-    has_sentinels = any(one["name"] == workload.SENTINEL for one in containers)
+    has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
     wanted = metadata.SERVERS if has_sentinels else 1
     return Diagnosis(
         "set.scaled_down", Severity.CRITICAL, f"statefulset/{name} has no replicas",
@@ -107,16 +107,16 @@ def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield why containers were killed within the last hour, even if they are running again."""
     pod = deployment.state.pod
     for status in container_statuses(pod) if pod else ():
-        found = [*_killed_for_memory(deployment, status)] if status.get("ready") else []
-        found += _killed_by_probe(deployment, status)
+        kills = [*_killed_for_memory(deployment, status)] if status.get("ready") else []
+        kills += _killed_by_probe(deployment, status)
         if status["name"] == CONTAINER:
-            yield from found
+            yield from kills
         else:
-            yield from (_of_sidecar(deployment, status["name"], one) for one in found)
+            yield from (_of_sidecar(deployment, status["name"], kill) for kill in kills)
 
 
 def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) -> Diagnosis:
-    """Keep the evidence of a kill; the causes and the cost of a server's do not apply."""
+    """Downgrade the diagnosis of a killed container, since a sidecar holds no jobs."""
     pod = deployment.state.pod["metadata"]["name"] if deployment.state.pod else ""
     logs = deployment.commands.kubectl("logs", pod, "-c", container, "--previous")
     return replace(

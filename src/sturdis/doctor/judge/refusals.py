@@ -22,13 +22,13 @@ RETRY_LOOP = 100
 """Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
 
 REPEATED = 3
-"""Errors from which a program is taken to retry; fewer may be a person's typing."""
+"""Minimum number of errors that indicates a retrying program rather than a person's typo."""
 
 RECENT_SECONDS = 60
 """Age up to which an entry of ACL LOG counts: BullMQ reconnects at least every 20 s."""
 
 SHOWN = 3
-"""Entries of ACL LOG that a finding names."""
+"""Maximum number of ACL LOG entries listed in a finding."""
 
 BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
 """Commands by which producers, workers and QueueEvents are recognised; `doctor` sends none."""
@@ -46,8 +46,8 @@ def without_symptoms(
     of_queues: Iterable[Diagnosis], of_server: Sequence[Diagnosis]
 ) -> list[Diagnosis]:
     """Return the diagnoses of queues, without those that the server's state explains."""
-    is_stopped = any(one.id in STOPS_WRITES for one in of_server)
-    return [one for one in of_queues if not (is_stopped and one.id in SYMPTOMS)]
+    is_stopped = any(finding.id in STOPS_WRITES for finding in of_server)
+    return [finding for finding in of_queues if not (is_stopped and finding.id in SYMPTOMS)]
 
 
 def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
@@ -63,7 +63,7 @@ def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
 
 
 def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
-    """Return the diagnosis of a server that has turned our own connection away."""
+    """Return the diagnosis for a server that rejected `doctor` because of maxclients."""
     return Diagnosis(
         "clients",
         Severity.CRITICAL,
@@ -81,9 +81,14 @@ def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
 def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if the server holds back writes."""
     if facts.writes_paused:
-        found = judge_pause(facts)
+        judgement = judge_pause(facts)
         yield Diagnosis(
-            "writes.paused", Severity.CRITICAL, found.problem, found.seen, found.why, found.do
+            "writes.paused",
+            Severity.CRITICAL,
+            judgement.problem,
+            judgement.seen,
+            judgement.why,
+            judgement.do,
         )
 
 
@@ -126,23 +131,25 @@ def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterat
 def with_error_rates(
     found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
 ) -> list[Diagnosis]:
-    """Return `found` and the errors between the samples, as evidence of their cause if it is there.
+    """Add each rising error count to the diagnosis of its cause, or else as a new diagnosis.
 
     OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
     """
     merged = list(found)
     for word, rising in _rising(activity, commands):
         causes = () if word == "OOM" else CAUSES[word]
-        at = next((at for at, one in enumerate(merged) if one.id in causes), None)
-        if at is None or merged[at].severity is not Severity.CRITICAL:
+        index = next(
+            (index for index, diagnosis in enumerate(merged) if diagnosis.id in causes), None
+        )
+        if index is None or merged[index].severity is not Severity.CRITICAL:
             merged.append(rising)
         else:
-            merged[at] = replace(merged[at], seen=f"{merged[at].seen}; {rising.seen}")
+            merged[index] = replace(merged[index], seen=f"{merged[index].seen}; {rising.seen}")
     return [*merged, *_missing_scripts(activity, commands)]
 
 
 def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """A client that gets NOSCRIPT and sends the script again is working as it should."""
+    """Yield a diagnosis for NOSCRIPT errors, unless clients recover by resending the script."""
     count = _new_errors(activity, "NOSCRIPT")
     if count < REPEATED:
         return
@@ -173,7 +180,7 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 
 def _without_login(info: Mapping[str, str]) -> int:
-    """Return the NOAUTH errors but those to PING, which health checks and Sturdis itself send."""
+    """Count NOAUTH errors, except for PING, which health checks and Sturdis send before AUTH."""
     return max(
         0, replies.errors(info, "NOAUTH") - replies.calls(info, "ping", counter="rejected_calls")
     )
@@ -187,10 +194,12 @@ def _has_bullmq_client(activity: ServerActivity) -> bool:
 
 def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
-    recent = [one for one in activity.denials if one.age <= RECENT_SECONDS]
-    wrong = [*_wrong_password(activity, [one for one in recent if one.reason == "auth"])]
+    recent = [denial for denial in activity.denials if denial.age <= RECENT_SECONDS]
+    wrong = [*_wrong_password(activity, [denial for denial in recent if denial.reason == "auth"])]
     yield from wrong or _no_password(activity)  # commands after a failed login get NOAUTH, too
-    yield from _no_permission(facts, [one for one in recent if one.command in BULLMQ_COMMANDS])
+    yield from _no_permission(
+        facts, [denial for denial in recent if denial.command in BULLMQ_COMMANDS]
+    )
 
 
 LOG_IN = (
@@ -215,21 +224,21 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
         return
     if count > 0:
         severity, what = Severity.CRITICAL, "clients are refused: they send no password"
-        seen = _rate(activity, "NOAUTH", count)
+        evidence = _rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
         severity, what = (
             Severity.SERIOUS,
             "clients were refused: they sent no password, or a wrong one",
         )
-        seen = f"{total} NOAUTH errors since the server started, none in the last "
-        seen += f"{activity.seconds:.1f} s; no producer or worker is connected"
+        evidence = f"{total} NOAUTH errors since the server started, none in the last "
+        evidence += f"{activity.seconds:.1f} s; no producer or worker is connected"
     else:
         return
-    yield Diagnosis("clients.denied", severity, what, seen, WHY_DENIED, LOG_IN)
+    yield Diagnosis("clients.denied", severity, what, evidence, WHY_DENIED, LOG_IN)
 
 
 def denial_notes(activity: ServerActivity) -> Iterator[str]:
-    """Yield for people that clients sent no password, where that is no diagnosis."""
+    """Yield a note on NOAUTH errors that are too few or too old for a diagnosis."""
     total = _without_login(activity.after)
     if total and not any(_no_password(activity)):
         yield f"NOAUTH errors since the server started: {total}; a client was not logged in"
@@ -237,11 +246,11 @@ def denial_notes(activity: ServerActivity) -> Iterator[str]:
 
 def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
     count = _new_errors(activity, "WRONGPASS")
-    if repeated := [one for one in logins if one.count >= REPEATED]:
-        lines = (f"{one.count} times as {_user(one)}, {_last(one)}" for one in repeated)
-        seen = f"WRONGPASS: {joined(lines, SHOWN)}"
+    if repeated := [denial for denial in logins if denial.count >= REPEATED]:
+        lines = (f"{denial.count} times as {_user(denial)}, {_last(denial)}" for denial in repeated)
+        evidence = f"WRONGPASS: {joined(lines, SHOWN)}"
     elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
-        seen = _rate(activity, "WRONGPASS", count)
+        evidence = _rate(activity, "WRONGPASS", count)
     else:
         return
     cause, do = "wrong user name or password, or the user is disabled", LOG_IN
@@ -254,7 +263,7 @@ def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Itera
         "clients.denied",
         Severity.CRITICAL if is_acute else Severity.SERIOUS,
         f"clients are refused: {cause}",
-        seen,
+        evidence,
         WHY_DENIED,
         f"{do}. If these clients are not yours, close the port to them",
     )
@@ -271,15 +280,24 @@ def _last(denial: Denial) -> str:
 
 
 def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
-    for user in dict.fromkeys(one.user for one in denials if one.reason in ("command", "key")):
-        own = [one for one in denials if one.user == user and one.reason in ("command", "key")]
-        rules = list(dict.fromkeys(rule for one in own for rule in _rules(one)))
+    for user in dict.fromkeys(
+        denial.user for denial in denials if denial.reason in ("command", "key")
+    ):
+        of_user = [
+            denial
+            for denial in denials
+            if denial.user == user and denial.reason in ("command", "key")
+        ]
+        rules = list(dict.fromkeys(rule for denial in of_user for rule in _rules(denial)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             "clients.denied",
             Severity.CRITICAL,
             f"user {user or '(deleted)'} lacks permissions that BullMQ needs",
-            "NOPERM: " + joined((f"{one.reason} {one.name}, {_last(one)}" for one in own), SHOWN),
+            "NOPERM: "
+            + joined(
+                (f"{denial.reason} {denial.name}, {_last(denial)}" for denial in of_user), SHOWN
+            ),
             "A refused script adds or completes no job; one that is refused halfway leaves its "
             "earlier writes.",
             f"allow {' '.join(rules)} {WHERE_MANAGED}"

@@ -41,14 +41,14 @@ FEWEST_SAMPLES = 5
 """Samples that are needed to judge how long an fsync takes."""
 
 SLOW_SHARE = 50
-"""Per cent of the samples with a running fsync from which the disk is slow: everysec starts one a
-second, and a good disk completes it within hundredths of that."""
+"""The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
+disk is busy for a few per cent of the time."""
 
 RECENT_SECONDS = 60
 """Age up to which an event of LATENCY LATEST counts."""
 
 LONG_MILLISECONDS = 1000
-"""everysec starts the next fsync after this time."""
+"""Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
 
 EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
 """Events of LATENCY LATEST caused by the disk; recorded if latency-monitor-threshold is not 0."""
@@ -146,7 +146,7 @@ Refusal, REFUSALS = server_errors.Refusal, server_errors.REFUSALS
 FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT
 RETRY_LOOP, TOO_MANY_CLIENTS = refusals.RETRY_LOOP, refusals.TOO_MANY_CLIENTS
 diagnose_error_rates = refusals.diagnose_error_rates
-"""Released names; see `refusals` and `server_errors`."""
+"""Aliases kept for compatibility; see `refusals` and `server_errors`."""
 
 
 def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -166,9 +166,11 @@ def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
             continue
         severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
         if severity is not None and not server_errors.is_repeat(finding):
-            for one in finding.parts or (finding,):
-                found = Diagnosis(check.id, severity, one.problem, one.seen, one.why, one.do)
-                yield replace(found, queue=one.queue, prefix=one.prefix, db=one.db)
+            for part in finding.parts or (finding,):
+                diagnosis = Diagnosis(
+                    check.id, severity, part.problem, part.seen, part.why, part.do
+                )
+                yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
 
 
 def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:
@@ -190,11 +192,11 @@ def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
 
 def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
     """Yield the results of those checks of `verify` whose failure is a problem."""
-    found = {finding.check: finding for finding in checks.check(spec, facts).findings}
+    by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
     for check in checks.CHECKS:
-        if check.fail is None or check.id not in found:
+        if check.fail is None or check.id not in by_check:
             continue
-        yield check, found[check.id]
+        yield check, by_check[check.id]
 
 
 def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -225,8 +227,10 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 def diagnose_quota(reply: str) -> Diagnosis:
     """Return the diagnosis of a server that refuses commands for want of quota."""
-    one = managed.used_up(reply)
-    return Diagnosis(one.check, CRITICAL, one.problem, one.seen, one.why, one.do)
+    finding = managed.used_up(reply)
+    return Diagnosis(
+        finding.check, CRITICAL, finding.problem, finding.seen, finding.why, finding.do
+    )
 
 
 def _rejected_clients(facts: ServerFacts) -> Iterator[Diagnosis]:
@@ -256,7 +260,7 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def _has_room(deployment: DeploymentFacts, free: int) -> bool:
-    """Return whether a rewrite fits on the volume, with as much again for what is written."""
+    """Return whether a rewrite would shrink the AOF, and twice the dataset fits on the volume."""
     server = deployment.server
     if isinstance(server, Unseen) or isinstance(server.info, Unseen):
         return False
@@ -303,7 +307,7 @@ class RunningServer(Struct, frozen=True):
 def diagnose_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Diagnosis]:
-    """Yield the problems of a server, with advice that its provider offers."""
+    """Yield a running server's problems, with advice adapted to its hosting provider."""
     diagnoses = [*_diagnose_running(spec, facts, activity)]
     has_lost_jobs = any(diagnosis.id in LOSSES for diagnosis in diagnoses)
     for diagnosis in diagnoses:
@@ -314,18 +318,18 @@ def diagnose_running(
 def _diagnose_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Diagnosis]:
-    found = [_with_advice(one, spec, facts, activity) for one in of_facts(spec, facts)]
+    of_server = [_with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)]
     if isinstance(activity, Unseen):
-        yield from found
+        yield from of_server
     else:
         if jobs.is_only_paused(activity):
-            found = [one for one in found if one.id != "bullmq.formats"]
-        yield from refusals.with_error_rates(found, activity, facts.commands)
+            of_server = [finding for finding in of_server if finding.id != "bullmq.formats"]
+        yield from refusals.with_error_rates(of_server, activity, facts.commands)
         denied = list(refusals.diagnose_denied(facts, activity))
         yield from denied
         yield from transactions.diagnose(activity, facts.commands)
         of_queues = jobs.diagnose_queues(activity, facts.commands)
-        for diagnosis in refusals.without_symptoms(of_queues, found):
+        for diagnosis in refusals.without_symptoms(of_queues, of_server):
             yield refusals.with_denials(diagnosis, denied)
         is_managed = bool(hidden_settings(facts))
         yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
@@ -336,7 +340,7 @@ def _diagnose_running(
 
 
 def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
-    """Return for people that the server is taken for a cache; empty: it is not."""
+    """Return a note if the server looks like a cache without queues."""
     if not is_cache(facts):
         return ()
     verify = facts.commands.sturdis("verify")
@@ -344,14 +348,14 @@ def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
 
 
 def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
-    """Return for people what is no problem, but explains what a server does."""
+    """Return the notes on a running server's queues and refused logins."""
     if isinstance(activity, Unseen):
         return ()
     return (*jobs.queue_notes(activity, commands), *refusals.denial_notes(activity))
 
 
 def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
-    """Return for people that the server's append-only file could not be read from here."""
+    """Return a note if the server's append-only file is not readable from this machine."""
     keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
     if facts.provider or not keeps_file or not isinstance(files, NotVisible):
         return ()
@@ -370,7 +374,7 @@ def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) 
 def _with_advice(
     diagnosis: Diagnosis, spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Diagnosis:
-    """Add what `doctor` knows beyond the result of the check."""
+    """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
     if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
         shown = memory.with_shares(diagnosis, activity)
         return memory.with_cleanup(shown, activity, facts.commands, raise_limit(spec, facts))
@@ -456,26 +460,26 @@ class LoggedWriteFailures:
     """What a log says about failed writes."""
 
     line: str = ""
-    """The last one that no complete rewrite and no start followed; empty: there is none."""
+    """The last failed write's log line; empty if none, or if a rewrite or restart followed."""
     is_repaired: bool = False
     """Whether a complete rewrite or a start followed a failed write."""
 
 
 def read_log(log: str) -> LoggedWriteFailures:
     """Return what a server's log, or the end of it, says about failed writes."""
-    found, started = LoggedWriteFailures(), False
+    failures, started = LoggedWriteFailures(), False
     for line in log.splitlines():
         if FAILED.search(line):
-            found, started = LoggedWriteFailures(line=line.strip()), False
+            failures, started = LoggedWriteFailures(line=line.strip()), False
         elif REWRITE_STARTED in line:
             started = True
         elif SERVING in line or (REWRITE_FINISHED in line and started):
-            found = LoggedWriteFailures(is_repaired=found.is_repaired or bool(found.line))
-    return found
+            failures = LoggedWriteFailures(is_repaired=failures.is_repaired or bool(failures.line))
+    return failures
 
 
 def is_likely(info: dict[str, str]) -> bool:
-    """Return whether the file may contain zeros, judged by INFO alone.
+    """Return whether INFO suggests that a full disk has left zero bytes in the AOF.
 
     This stays true after a rewrite, which does not reset the count of errors.
     """
@@ -486,7 +490,7 @@ def is_likely(info: dict[str, str]) -> bool:
 def diagnose_cut_writes(
     facts: ServerFacts, files: DataFiles | NotVisible | Unseen, log: str
 ) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if the file may contain zeros, unless it was read.
+    """Warn that a short write may have corrupted the AOF, unless the file itself was checked.
 
     Args:
         facts: Facts about the server.

@@ -21,7 +21,7 @@ LAST_THAT_CHECKS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
 9.1.2 do not check the transactions of their file, and Redis 6.2 did not yet."""
 
 LAST_DATABASE = 15
-"""With the default of `databases`. A restore stages its keys in the last ones that are free."""
+"""The highest database number by default. A restore stages its keys in the highest free ones."""
 
 OF_A_RESTORE = frozenset({"swapdb", "flushdb"})
 
@@ -40,7 +40,7 @@ ALLOW = (
 
 
 def is_checking(info: Mapping[str, str]) -> bool:
-    """Return whether a server's next start checks transactions, by the fields of its INFO."""
+    """Return whether this server applies ACLs to transactions when it loads its AOF."""
     release = servers.release_of(*servers.told(info))
     if release is None or servers.other_product(info) or info.get("aof_enabled") != "1":
         return False
@@ -62,8 +62,8 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 def _skipped(activity: ServerActivity) -> set[str]:
     """Return the commands and keys that ACL LOG names as refused at the start."""
-    found = activity.skipped_at_start
-    return set() if isinstance(found, Unseen) else {one.name for one in found}
+    denials = activity.skipped_at_start
+    return set() if isinstance(denials, Unseen) else {denial.name for denial in denials}
 
 
 def _has_skipped(activity: ServerActivity) -> bool:
@@ -75,7 +75,7 @@ def _has_skipped(activity: ServerActivity) -> bool:
 
 
 def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
-    """Return the restored queues in databases that no client uses, and that a restore stages in.
+    """Return, by database, the restored queues that were left in a restore's staging database.
 
     The server's counters begin anew at each start, so the place of the keys must suffice.
     """
@@ -87,12 +87,12 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
         if isinstance(activity.clients, Unseen):
             return {}
         last = max(last, LAST_DATABASE)
-    found: dict[int, list[QueueSamples]] = {}
-    for one in () if isinstance(activity.queues, Unseen) else activity.queues:
-        db = one.queue.db
-        if db and db not in used and filled >= set(range(db, last + 1)) and _is_as_restored(one):
-            found.setdefault(db, []).append(one)
-    return found
+    by_database: dict[int, list[QueueSamples]] = {}
+    for queue in () if isinstance(activity.queues, Unseen) else activity.queues:
+        db = queue.queue.db
+        if db and db not in used and filled >= set(range(db, last + 1)) and _is_as_restored(queue):
+            by_database.setdefault(db, []).append(queue)
+    return by_database
 
 
 def _is_as_restored(queue: QueueSamples) -> bool:
@@ -105,17 +105,17 @@ def _is_as_restored(queue: QueueSamples) -> bool:
 def _undone(
     activity: ServerActivity, db: int, queues: Sequence[QueueSamples], commands: Commands
 ) -> Diagnosis:
-    jobs = sum(sum(one.after.counts.values()) for one in queues)
-    names = joined((one.queue.base for one in queues), SHOWN)
-    seen = f"database {db} has {jobs} restored jobs of {names}, and no client"
+    jobs = sum(sum(queue.after.counts.values()) for queue in queues)
+    names = joined((queue.queue.base for queue in queues), SHOWN)
+    evidence = f"database {db} has {jobs} restored jobs of {names}, and no client"
     is_certain = "swapdb" in _skipped(activity)
     if is_certain:
-        seen += "; ACL LOG shows that SWAPDB was refused while the server loaded its file"
+        evidence += "; ACL LOG shows that SWAPDB was refused while the server loaded its file"
     return Diagnosis(
         "restore.undone",
         Severity.CRITICAL if is_certain else Severity.SERIOUS,
         "a restart has undone a restore" if is_certain else "a restart may have undone a restore",
-        seen,
+        evidence,
         f"Sturdis 0.1 put restored keys in place with a transaction. {CAUSE} The restored keys "
         "then stay in a spare database, and the replaced ones are back.",
         f"{commands.redis('bgrewriteaof')}    first, so that the next start loads what is there "
@@ -126,20 +126,20 @@ def _undone(
 
 
 def _home(activity: ServerActivity, stranded: Sequence[QueueSamples]) -> int | None:
-    """Return the database in which queues of these names are used; None: that of the target."""
-    spare, bases = stranded[0].queue.db, {one.queue.base for one in stranded}
-    of_workers = [client.db for one in stranded for client in activity.named_for(one.queue)]
+    """Return the database in which these queues are in use; None for the target's own."""
+    spare, bases = stranded[0].queue.db, {queue.queue.base for queue in stranded}
+    of_workers = [client.db for queue in stranded for client in activity.named_for(queue.queue)]
     others = () if isinstance(activity.queues, Unseen) else activity.queues
     of_keys = [
-        one.queue.db
-        for one in others
-        if one.queue.base in bases and one.queue.db != spare and not _is_as_restored(one)
+        queue.queue.db
+        for queue in others
+        if queue.queue.base in bases and queue.queue.db != spare and not _is_as_restored(queue)
     ]
     return next(iter((*of_workers, *of_keys)), None)
 
 
 def _bring_back(spare: int, home: int | None, commands: Commands) -> str:
-    """Return the commands that unite the jobs of a spare database with those that are in use."""
+    """Return the commands that merge a staging database's jobs into the live database."""
     file = f"database-{spare}.jobs"
     if commands.address is None:  # such a target cannot name a database to restore into
         number = str(home or 0)
@@ -158,11 +158,13 @@ def _bring_back(spare: int, home: int | None, commands: Commands) -> str:
 def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
     if names := sorted(_skipped(activity)):
         what = "the server skipped writes of its append-only file when it started"
-        seen = f"ACL LOG: refused to the user default while loading: {joined(names, SHOWN)}"
+        evidence = f"ACL LOG: refused to the user default while loading: {joined(names, SHOWN)}"
     else:
         what = "the server may have skipped writes of its append-only file when it started"
         count = activity.number("unexpected_error_replies")
-        seen = f"unexpected_error_replies {count}, and as many NOPERM errors; ACL LOG is refused"
+        evidence = (
+            f"unexpected_error_replies {count}, and as many NOPERM errors; ACL LOG is refused"
+        )
     file = "since-the-start.jobs"
     if activity.number("aof_rewrites"):
         effect = "The file was rewritten since, so only a backup still has those writes."
@@ -179,7 +181,7 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "The newer job then has the id, and the older one is only in the copy of the folder"
         )
     why = f"{CAUSE} Nearly all writes of BullMQ are transactions there. {effect}"
-    return Diagnosis("aof.skipped", Severity.CRITICAL, what, seen, why, do)
+    return Diagnosis("aof.skipped", Severity.CRITICAL, what, evidence, why, do)
 
 
 def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:

@@ -17,22 +17,23 @@ from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
 BACKLOG_SECONDS = 15
-"""Time that the waiting jobs take from which a queue has a backlog."""
+"""Waiting jobs are a backlog only if fetching them all takes at least this long."""
 
 BURST_SECONDS = 60
-"""Age of a backlog below which it only counts as growing if it also grew between the samples."""
+"""A backlog whose jobs wait less than this may be a harmless burst."""
 
 DRAIN_SECONDS = 3600
-"""Time to drain from which a backlog that does not grow is a problem, and no longer a note."""
+"""A shrinking backlog is a finding instead of a note if it needs this long to drain."""
 
 SLICES = 4
-"""Parts of the recent past. All but one must show growth, so that a single burst is none."""
+"""Number of intervals into which recent events are split. All but one must show growth, which
+excludes a single burst."""
 
 SHORTEST_WINDOW = 2.0
-"""Seconds of events below which the two samples say more."""
+"""If the events span fewer seconds, rates come from the two samples instead."""
 
 NEWEST_RUNS = 9
-"""Completed jobs whose median is the time that a job takes now."""
+"""Number of recently completed jobs from which the median duration is taken."""
 
 
 class Rates(NamedTuple):
@@ -45,7 +46,7 @@ class Rates(NamedTuple):
 
 
 def rates(queue: QueueSamples) -> Rates | None:
-    """Return the rates of a queue by its events, or else by the two samples; None: not known."""
+    """Return the rates of a queue by its events, or else by the two samples; None if unknown."""
     history = queue.history or History()
     if history.events:
         # Events from before the backlog would hide it.
@@ -84,16 +85,19 @@ def backlog(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Return a diagnosis for a backlog that grows or lasts, and a note for one that drains."""
-    waiting, found = queue.after.waiting, rates(queue)
+    waiting, throughput = queue.after.waiting, rates(queue)
     if queue.history and queue.history.limits.deferred >= BACKLOG_JOBS:
         return _deferred(queue, queue.history)
     is_long = not queue.after.is_paused and waiting >= BACKLOG_JOBS
-    if not (is_long and found and found.fetched) or waiting / found.fetched < BACKLOG_SECONDS:
+    if (
+        not (is_long and throughput and throughput.fetched)
+        or waiting / throughput.fetched < BACKLOG_SECONDS
+    ):
         return None
-    cause, do = _cause(queue, activity, found)
-    seen = (
-        f"{queue.name}: {jobs_are(waiting)} waiting; in the last {lasting(found.seconds)}, "
-        f"{_rate(found.arriving)} arrived and {_rate(found.fetched)} were fetched"
+    cause, do = _cause(queue, activity, throughput)
+    evidence = (
+        f"{queue.name}: {jobs_are(waiting)} waiting; in the last {lasting(throughput.seconds)}, "
+        f"{_rate(throughput.arriving)} arrived and {_rate(throughput.fetched)} were fetched"
     )
     watch = f"{do}\n{queue_task(commands, 'show', queue.queue)}    shows whether it shrinks"
     history = queue.history or History()
@@ -101,31 +105,35 @@ def backlog(
     oldest = max(waits, default=None)
     was_burst = (oldest or 0) < BURST_SECONDS and waiting <= queue.before.waiting
     began = since(activity, oldest)
-    if found.is_growing and not was_burst:
-        seen += f"; a new job waits {lasting(waiting / found.fetched)}"
-        if max(oldest or 0, waiting / found.fetched) < BURST_SECONDS:
-            return f"{seen}; so far this may be a burst. {cause}"
-        seen += _until_full(queue, activity, found.arriving - found.fetched)
+    if throughput.is_growing and not was_burst:
+        evidence += f"; a new job waits {lasting(waiting / throughput.fetched)}"
+        if max(oldest or 0, waiting / throughput.fetched) < BURST_SECONDS:
+            return f"{evidence}; so far this may be a burst. {cause}"
+        evidence += _until_full(queue, activity, throughput.arriving - throughput.fetched)
         what = "a backlog grows"
-        return Diagnosis("queue.backlog", Severity.SERIOUS, what, seen, cause, watch, since=began)
-    net = found.fetched - found.arriving
-    seen += f"; it drains in about {lasting(waiting / net)}" if net > 0 else "; it does not shrink"
+        return Diagnosis(
+            "queue.backlog", Severity.SERIOUS, what, evidence, cause, watch, since=began
+        )
+    net = throughput.fetched - throughput.arriving
+    evidence += (
+        f"; it drains in about {lasting(waiting / net)}" if net > 0 else "; it does not shrink"
+    )
     if net <= 0 or waiting / net < DRAIN_SECONDS:
-        return f"{seen}. {cause}"
+        return f"{evidence}. {cause}"
     what = "a backlog drains slowly"
-    return Diagnosis("queue.backlog", Severity.MINOR, what, seen, cause, watch, since=began)
+    return Diagnosis("queue.backlog", Severity.MINOR, what, evidence, cause, watch, since=began)
 
 
 def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     last = max((job.due or 0 for job in history.delayed), default=0)
-    seen = (
+    evidence = (
         f"{queue.name}: its rate limit has moved {history.limits.deferred} jobs to delayed; the "
         f"last delayed job is due in {lasting(last)}"
     )
     added = queue.after.counter - queue.before.counter
     is_growing = added > 0 and unfinished(queue.after.counts) > unfinished(queue.before.counts)
     if not added:
-        seen += "; no job was added between the samples"
+        evidence += "; no job was added between the samples"
     do = (
         f"more workers change nothing; {in_code('raise the max of the limiter, or add fewer jobs')}"
     )
@@ -135,30 +143,30 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     )
     if is_growing and last >= BURST_SECONDS:
         why = f"Jobs arrive faster than the limiter allows. {why}"
-        return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", seen, why, do)
+        return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", evidence, why, do)
     if last < DRAIN_SECONDS:
-        return f"{seen}. {why} If the rate is too low, {do}"
+        return f"{evidence}. {why} If the rate is too low, {do}"
     return Diagnosis(
-        "queue.backlog", Severity.MINOR, "a backlog drains slowly", seen, why, do, now=True
+        "queue.backlog", Severity.MINOR, "a backlog drains slowly", evidence, why, do, now=True
     )
 
 
 def _rate(per_second: float) -> str:
     units = ((1, "a second"), (60, "a minute"), (3600, "an hour"))
-    factor, unit = next((one for one in units if per_second * one[0] >= 1), units[-1])
+    factor, unit = next((scale for scale in units if per_second * scale[0] >= 1), units[-1])
     jobs = per_second * factor
     return f"{round(jobs, 1 if jobs < 10 else None):g} {unit}" if per_second else "none"  # noqa: PLR2004
 
 
-def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple[str, str]:
+def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> tuple[str, str]:
     """Return what limits the throughput, and the advice."""
-    history, looks = queue.history or History(), (queue.before, queue.after)
-    limits, active = history.limits, [one.counts.get("active", 0) for one in looks]
+    history, samples = queue.history or History(), (queue.before, queue.after)
+    limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
     more_workers = "run more workers, or raise their concurrency"
     raise_limit = in_code(f"raise the rate limit ({limit_option(queue)})")
-    is_counted = limits.used > 0 or any(one.is_limited for one in looks)
+    is_counted = limits.used > 0 or any(sample.is_limited for sample in samples)
     # Workers that are the bottleneck always have a job.
-    idled = any(one.is_limited and not one.counts.get("active") for one in looks)
+    idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if limits.is_reached or idled:
         limit = f" of {limits.rate[0]} jobs in {limits.rate[1]:g} s" if limits.rate else ""
         return (
@@ -170,7 +178,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple
             f"The queue's global concurrency of {limits.concurrency} is used up.",
             in_code("raise it with queue.setGlobalConcurrency(): more workers change nothing"),
         )
-    capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), found)
+    capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), throughput)
     if is_counted:
         causes = possible(("the queue's rate limit is reached", "the workers are too few"))
         return (
@@ -180,14 +188,14 @@ def _cause(queue: QueueSamples, activity: ServerActivity, found: Rates) -> tuple
     return f"The workers are too few or too slow. {capacity}", more_workers
 
 
-def _capacity(history: History, active: int, workers: int, found: Rates) -> str:
+def _capacity(history: History, active: int, workers: int, throughput: Rates) -> str:
     text = f"Active jobs: {active}" + (f", on {workers} workers." if workers else ".")
     # Jobs from before the backlog may have been faster, which is often its cause.
-    window = max(found.seconds, BURST_SECONDS)
+    window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:
         usual = median(durations)
         text += f" A job takes {_duration(usual)}"
-        needed = found.arriving * usual
+        needed = throughput.arriving * usual
         text += f", so the arrivals need {needed:.0f} at once." if needed > active + 1 else "."
     return text
 
@@ -211,7 +219,8 @@ def _until_full(queue: QueueSamples, activity: ServerActivity, growth: float) ->
 
 
 STARVED_SECONDS, OVERTAKEN = 60, 10
-"""A job is starved if it has waited this long, and this many times as long as those that run."""
+"""A job is starved once it has waited `STARVED_SECONDS`, and `OVERTAKEN` times the median wait of
+recently fetched jobs."""
 
 
 def starved(
@@ -224,8 +233,10 @@ def starved(
     last = history.prioritized[-1]
     fetched = [event for event in history.of_kind("active") if event.age < STARVED_SECONDS]
     entered = {event.job: event.age for event in history.of_kind("waiting")}
-    returned = (one.age for one in history.of_kind("waiting") if one.job == last.id and one.detail)
-    waits = [entered[one.job] - one.age for one in fetched if one.job in entered]
+    returned = (
+        event.age for event in history.of_kind("waiting") if event.job == last.id and event.detail
+    )
+    waits = [entered[event.job] - event.age for event in fetched if event.job in entered]
     waited = min((last.waited, *returned))
     if len(waits) < OVERTAKEN or waited < max(STARVED_SECONDS, OVERTAKEN * median(waits)):
         return
@@ -246,10 +257,11 @@ def starved(
 
 
 OVERLONG_SECONDS, OVERLONG_FACTOR, FEWEST_DURATIONS = 60, 10, 3
-"""An active job is overlong from this age, at this many times the longest of recent ones."""
+"""An active job is overlong once it has run `OVERLONG_SECONDS`, and `OVERLONG_FACTOR` times as long
+as any recent job. At least `FEWEST_DURATIONS` such jobs must be known."""
 
 UNUSUAL_SECONDS = 3600
-"""Age from which an active job gets a note if nothing shows what is usual."""
+"""Running time at which an active job gets a note if too few durations are known to compare."""
 
 
 def overlong(

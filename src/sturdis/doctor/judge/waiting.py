@@ -33,7 +33,7 @@ def explain(  # noqa: PLR0911  one for each reason
         return _paused(queue, activity, commands) if queue.stands_still else None
     connected, still = activity.workers_of(queue.queue), queue.standstill
     runs = bool(connected) or still.checked is not None
-    # At maxmemory a new worker can neither fetch nor leave a mark, so its name has to do.
+    # At maxmemory a new worker can neither fetch nor set `stalled-check`; only its name shows it.
     if (runs or queue.queue in activity.only_named) and memory.is_full(activity):
         return _refused(queue, activity)
     limit = _rate_limit(queue)
@@ -70,7 +70,7 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
     is_free = queue.history is not None and any(worker.blocks for worker in connected)
     if queue.after.is_worked_on:
         return not is_free
-    # One that computes without a pause renews no lock.
+    # A worker with a blocked event loop is busy too, although its locks expire.
     return bool(queue.after.active) and not any(worker.blocks for worker in connected)
 
 
@@ -131,21 +131,21 @@ RESTART = (
 def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
     connected = activity.workers_of(queue.queue)
     limit, busy = queue.history.limits.concurrency if queue.history else 0, queue.standstill.busy
-    seen = (
+    evidence = (
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its global concurrency of "
         f"{limit}, which active jobs use up"
     )
     if busy is not None:
-        seen += f"; the last of these was fetched {lasting(busy)} ago"
+        evidence += f"; the last of these was fetched {lasting(busy)} ago"
     if free := sum(worker.blocks for worker in connected):
-        seen += f"; {free} of {len(connected)} workers have free slots"
+        evidence += f"; {free} of {len(connected)} workers have free slots"
     if busy is None or busy < LONG_SECONDS:
-        return seen
+        return evidence
     return Diagnosis(
         "queue.concurrency",
         Severity.SERIOUS,
         "the queue's global concurrency holds jobs back",
-        seen,
+        evidence,
         "queue.setGlobalConcurrency() limits the active jobs of all workers together, so further "
         "workers change nothing. It is stored in Redis, and stays when the call is removed.",
         f"{_find_active(queue, commands)}    lists the active jobs. {RESTART}. If they are meant "
@@ -176,21 +176,21 @@ def _busy(
     still, active = queue.standstill, queue.after.counts.get("active", 0)
     if still.busy is None:
         return None
-    seen = (
+    evidence = (
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while its workers are busy with "
         f"{active}; the last of these was fetched {lasting(still.busy)} ago"
     )
     if not connected:
-        seen += "; no connection has a worker's name, so they may have just stopped"
+        evidence += "; no connection has a worker's name, so they may have just stopped"
     done = f"{CALL_DONE}. " if _may_lack_done(queue) else ""
     hangs = f"{HANGS}, or for a call of done()" if queue.after.is_of_bull else HANGS
     if still.busy < LONG_SECONDS:
-        return f"{seen}. {done}If they should be done by now, {hangs}. {FREE_SLOTS}"
+        return f"{evidence}. {done}If they should be done by now, {hangs}. {FREE_SLOTS}"
     return Diagnosis(
         "workers.busy",
         Severity.SERIOUS,
         "jobs are waiting, and all workers are busy with long jobs",
-        seen,
+        evidence,
         f"These jobs are locked. Unless they are meant to take so long, {hangs}. {FREE_SLOTS}."
         if queue.after.is_worked_on
         else "The locks of these jobs have expired, and the workers are connected: they compute "
@@ -215,24 +215,24 @@ def _limited(
     queue: QueueSamples, seconds: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
     limits = queue.history.limits if queue.history else Limits()
-    seen = (
+    evidence = (
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its rate limit, which ends in "
         f"{lasting(seconds)}"
     )
     why = "The queue has had as many jobs as its limiter allows."
     if limits.is_manual:
-        seen += " (set by rateLimit())"
+        evidence += " (set by rateLimit())"
         why = "The application called rateLimit(), which takes milliseconds from now."
     elif limits.used:
-        seen += f" (jobs in this window: {limits.used})"
+        evidence += f" (jobs in this window: {limits.used})"
     if seconds < LONG_SECONDS:
-        return seen
+        return evidence
     end = on_key(commands, queue.queue, "del", "limiter")
     return Diagnosis(
         "queue.limited",
         Severity.MINOR,
         "a rate limit holds jobs back",
-        seen,
+        evidence,
         why,
         f"if that is not meant, {end}    ends the limit; restart workers that still sleep. The "
         f"application's code sets the next one, with {limit_option(queue)}",

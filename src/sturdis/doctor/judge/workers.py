@@ -1,4 +1,4 @@
-"""Explains a queue whose jobs nothing holds back: its workers are gone, elsewhere or idle."""
+"""Diagnoses waiting jobs that no pause or limit explains: workers are gone, elsewhere or idle."""
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -22,16 +22,16 @@ CHECK_SECONDS = 30
 """Time between two checks for stalled jobs, unless a worker has another `stalledInterval`."""
 
 RECONNECT_SECONDS = 20
-"""Longest time after which a worker reconnects to a server that is back: BullMQ's own pause."""
+"""BullMQ's longest delay between two attempts to reconnect."""
 
 CLOCK_SECONDS = 90
-"""Difference between two clocks that is reported."""
+"""Minimum clock skew between a client and the server that is reported."""
 
 SPELLINGS = 20
-"""Names that a queue's is compared with, which is slow."""
+"""Maximum number of queue names checked for a misspelling, since fuzzy matching is slow."""
 
 WORKERS_SHOWN = 3
-"""Connections that a message names."""
+"""Maximum number of connections listed in a message."""
 
 NO_WORKER = "jobs are waiting, and no worker is connected"
 
@@ -59,7 +59,7 @@ def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
 
 
 def _last_finished(queue: QueueSamples) -> float | None:
-    """Return the seconds since a job finished; None: a later one may have left no trace."""
+    """Return the seconds since a job finished; None if a later one may have left no trace."""
     history, last_kept = queue.history or History(), queue.standstill.finished
     if ends := history.of_kind("completed", "failed"):
         return max(0, ends[-1].age if last_kept is None else min(ends[-1].age, last_kept))
@@ -68,15 +68,15 @@ def _last_finished(queue: QueueSamples) -> float | None:
 
 
 def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
-    """Return why no worker fetches a job that it could have, as a diagnosis or a note."""
-    found = _explain(queue, activity, commands)
-    if isinstance(found, str):
-        return found
-    return replace(found, since=since(activity, unserved_for(queue)))
+    """Return a diagnosis or note on why no worker fetches the jobs that are ready."""
+    finding = _explain(queue, activity, commands)
+    if isinstance(finding, str):
+        return finding
+    return replace(finding, since=since(activity, unserved_for(queue)))
 
 
 def unserved_for(queue: QueueSamples) -> float | None:
-    """Return for how many seconds a job has waited while none was fetched; None: not known."""
+    """Return for how many seconds a job has waited while none was fetched; None if unknown."""
     still, history = queue.standstill, queue.history or History()
     overdue = (-job.due for job in history.delayed if job.due is not None)
     # A job with a delay was added long before it began to wait.
@@ -102,7 +102,7 @@ def _explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
 def _unconnected(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Explain a queue for which no connection is named."""
+    """Explain waiting jobs when CLIENT LIST shows no worker of their queue."""
     uptime = activity.number("uptime_in_seconds")
     is_ignored = _ignores_jobs(queue)
     may_reconnect = 0 < uptime <= RECONNECT_SECONDS and not (
@@ -121,7 +121,7 @@ def _unconnected(
 def _ignores_jobs(queue: QueueSamples) -> bool:
     """Return whether a worker checked for stalled jobs while these waited, and fetched none.
 
-    The mark of a check alone shows nothing: it outlives a killed worker by up to 30 s.
+    The `stalled-check` key alone shows nothing: it outlives a killed worker by up to 30 s.
     """
     history, still = queue.history, queue.standstill
     if history is None or history.checked is None or still.checked is None:
@@ -159,20 +159,20 @@ def _no_scheduler(queue: QueueSamples, activity: ServerActivity, commands: Comma
 def _not_woken(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
-    """Explain workers that wait for a job beside waiting jobs; None: nothing does."""
+    """Explain why workers stay blocked although jobs are waiting; None if no cause is evident."""
     history, counts = queue.history, queue.after.counts
     if history is None:
         return None
     blocked = [worker for worker in activity.workers_of(queue.queue) if worker.blocks]
     on_list = all(worker.command != "bzpopmin" for worker in blocked)
-    seen = f"{standstill(queue, activity)}; {_connections(blocked)}"
+    evidence = f"{standstill(queue, activity)}; {_connections(blocked)}"
     if _only_overdue(queue):
-        return _late_clock(queue, seen, commands)
+        return _late_clock(queue, evidence, commands)
     if counts.get("waiting") if on_list else history.has_marker:
-        return _other_keys(seen, library_of(queue, activity))
+        return _other_keys(evidence, library_of(queue, activity))
     longest = min(worker.idle for worker in blocked)
     if max(longest, queue.standstill.waited) < POLL_SECONDS:
-        return f"{seen}; nothing woke them, so they fetch when drainDelay (5 s) is over"
+        return f"{evidence}; nothing woke them, so they fetch when drainDelay (5 s) is over"
     if on_list:
         why = (
             "The jobs have a priority, and are in the set that BullMQ 4 introduced. The workers "
@@ -189,13 +189,13 @@ def _not_woken(
         "workers.release",
         Severity.CRITICAL,
         "producers and workers use different releases",
-        seen,
+        evidence,
         why,
         "run the same major release of BullMQ in producers and workers; the jobs are intact",
     )
 
 
-def _other_keys(seen: str, library: Library) -> Diagnosis:
+def _other_keys(evidence: str, library: Library) -> Diagnosis:
     option = (
         "the keyPrefix option of ioredis" if library.may_be_ioredis else "a client's key prefix"
     )
@@ -203,7 +203,7 @@ def _other_keys(seen: str, library: Library) -> Diagnosis:
         "workers.prefix",
         Severity.CRITICAL,
         "workers have the queue's name, but wait on other keys",
-        seen,
+        evidence,
         "The key that wakes this queue's workers is not empty, so a read of it would not block. "
         f"With {option}, a worker has other keys but the same name.",
         in_code(
@@ -213,8 +213,8 @@ def _other_keys(seen: str, library: Library) -> Diagnosis:
     )
 
 
-def _late_clock(queue: QueueSamples, seen: str, commands: Commands) -> Diagnosis | None:
-    """Explain overdue jobs by a worker whose fresh mark bears an old time."""
+def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagnosis | None:
+    """Diagnose a late worker clock: `stalled-check` was just set, but holds an old timestamp."""
     marked, left = queue.history.checked if queue.history else None, queue.standstill.checked
     if marked is None or left is None or left > CHECK_SECONDS or marked < CLOCK_SECONDS:
         return None
@@ -222,7 +222,7 @@ def _late_clock(queue: QueueSamples, seen: str, commands: Commands) -> Diagnosis
         "workers.clock",
         Severity.SERIOUS,
         "delayed jobs are overdue, and a worker's clock seems to be late",
-        f"{seen}; a worker dated its current check for stalled jobs {lasting(marked)} ago",
+        f"{evidence}; a worker dated its current check for stalled jobs {lasting(marked)} ago",
         "Workers decide by their own clock whether a delayed job is due. Unless stalledInterval "
         "is that long, this worker's clock is behind the server's.",
         "synchronize the clocks of workers and server (NTP)\n"
@@ -346,17 +346,17 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
 
 def _connections(workers: Sequence[Client]) -> str:
     shown = (
-        f"{one.address}, {'blocked' if one.blocks else 'idle'} for {one.idle} s since "
-        f"{one.command.upper()}"
-        for one in workers[:WORKERS_SHOWN]
+        f"{worker.address}, {'blocked' if worker.blocks else 'idle'} for {worker.idle} s since "
+        f"{worker.command.upper()}"
+        for worker in workers[:WORKERS_SHOWN]
     )
     return f"connections of its workers: {len(workers)} ({'; '.join(shown)})"
 
 
 def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
-    """Explain a queue by workers of a similar one, to which no job was ever added."""
+    """Diagnose workers that listen to a similarly named queue, which has never had a job."""
     ours, unused = queue.queue, activity.unused_by_producers
-    namesakes = [one for one in unused if one.name == ours.name]
+    namesakes = [other for other in unused if other.name == ours.name]
     theirs = suggest.nearest(ours, (namesakes or unused)[:SPELLINGS])
     if theirs is None:
         return None
@@ -410,19 +410,19 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     if queue.queue in activity.only_named:
         causes.append("queue.process() was not called, or has a connection with lazyConnect")
         start = "start its workers: they must call queue.process(), without lazyConnect"
-    look = f"{commands.redis('client', 'list')}    shows who is connected"
+    list_clients = f"{commands.redis('client', 'list')}    shows who is connected"
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
         NO_WORKER,
         f"{standstill(queue, activity)}; {_absence(queue, activity)}",
         possible(causes),
-        NOT_NOW if memory.is_full(activity) else f"{start}\n{look}",
+        NOT_NOW if memory.is_full(activity) else f"{start}\n{list_clients}",
     )
 
 
 def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Return the evidence that no worker runs, and what leaves that open."""
+    """Describe the evidence that no worker runs, including any reasons for doubt."""
     connected = 0 if isinstance(activity.clients, Unseen) else len(activity.clients)
     if isinstance(activity.clients, Unseen):
         parts = ["connections are not visible"]
@@ -447,13 +447,14 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
 
 
 LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
-"""A worker may be a leftover from this age, at this many times the age of every other one."""
+"""A worker may be left from an old deployment if it is older than `LEFTOVER_SECONDS`, and
+`LEFTOVER_FACTOR` times as old as the others."""
 
 
 def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note on workers that differ from the rest: they may take jobs unnoticed."""
     workers = _oldest_first(queue, activity)
-    reads = {one.command for one in workers if one.has_fetched}
+    reads = {worker.command for worker in workers if worker.has_fetched}
     if "bzpopmin" in reads and len(reads) > 1:
         yield f"{queue.name}: workers of BullMQ 5 or later share it with older ones, or Bull's"
     elif old := _leftovers(workers):
@@ -489,17 +490,19 @@ def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> 
 
 
 def sharing(activity: ServerActivity, commands: Commands) -> Iterator[str]:
-    """Yield how to find a stranger among the workers of the queue that has the most.
+    """Yield advice to check for unintended workers on the queue with the most workers.
 
     Another deployment's worker looks like any other, so only the user can tell.
     """
     queues = activity.queues if isinstance(activity.queues, Sequence) else ()
     hosts = {
-        queue.name: [one.host for one in activity.workers_of(queue.queue) if one.has_fetched]
+        queue.name: [
+            worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched
+        ]
         for queue in queues
         if queue.after.counter
     }
-    name = max(sorted(hosts), key=lambda one: len(hosts[one]), default=None)
+    name = max(sorted(hosts), key=lambda candidate: len(hosts[candidate]), default=None)
     if name is not None and len(hosts[name]) > 1:
         yield (
             f"if jobs complete without reaching your code, count your workers: {name} has "
@@ -518,12 +521,12 @@ def _started_apart(workers: Sequence[Client]) -> bool:
 def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
     """Return one connection for each worker: Bull 3 names three, and those of producers."""
     named = activity.workers_of(queue.queue)
-    fetching = [one for one in named if one.has_fetched]
-    return sorted(fetching or named, key=lambda one: -(one.age or 0))
+    fetching = [worker for worker in named if worker.has_fetched]
+    return sorted(fetching or named, key=lambda worker: -(worker.age or 0))
 
 
 def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
-    """Return those of the workers, given the oldest first, that are far older than the rest."""
+    """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
     for count, (older, newer) in enumerate(pairwise(workers), 1):
         if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
             # A few new ones beside many old ones were only added or restarted.

@@ -13,16 +13,16 @@ from sturdis.replies import Reply, count, number, text, texts
 Clients = Sequence[Client] | Unseen
 
 LOOK_SECONDS = 0.5
-"""Time between two looks at the connections."""
+"""Interval between calls of CLIENT LIST."""
 
 BACK_SECONDS = 3
-"""Time within which a worker is back that has lost its connection for the first time."""
+"""A worker is expected to reconnect within this time after its first disconnect."""
 
 
 def follow_readers(
     earlier: Clients, latest: Clients, look: Callable[[], Clients]
 ) -> list[Reconnect]:
-    """Watch reading connections that were reopened, until they have lasted or are cut again.
+    """Poll CLIENT LIST to see whether reopened blocking connections are closed again.
 
     It returns at once if neither of the two samples has one, and else within `POLL_SECONDS`.
     """
@@ -31,25 +31,27 @@ def follow_readers(
     began = now = time.monotonic()
     until = began + BACK_SECONDS if reopened_readers(earlier) else began
     followed: dict[str, tuple[Client, float]] = {}  # by address: its last state, and when it opened
-    found: dict[str, Reconnect] = {}
+    reconnects: dict[str, Reconnect] = {}
     while not isinstance(latest, Unseen):
-        connected = {one.address for one in latest}
+        connected = {client.address for client in latest}
         cut: dict[tuple[str, str], list[str]] = {}
         for address, (old, _opened) in followed.items():
             if address not in connected and is_in_first_read(old):
                 cut.setdefault((old.name, old.host), []).append(address)
-        for one in reopened_readers(latest):
-            opened = now - (one.age or 0)
-            if one.address not in followed and (same := cut.get((one.name, one.host))):
-                found.setdefault(one.address, Reconnect(one, opened - followed.pop(same.pop())[1]))
-            if one.address not in found:
-                followed[one.address] = one, opened
+        for reader in reopened_readers(latest):
+            opened = now - (reader.age or 0)
+            if reader.address not in followed and (same := cut.get((reader.name, reader.host))):
+                reconnects.setdefault(
+                    reader.address, Reconnect(reader, opened - followed.pop(same.pop())[1])
+                )
+            if reader.address not in reconnects:
+                followed[reader.address] = reader, opened
                 until = now + BACK_SECONDS
-        if now >= min(until, began + POLL_SECONDS) or (found and not followed):
+        if now >= min(until, began + POLL_SECONDS) or (reconnects and not followed):
             break
         clock.sleep(LOOK_SECONDS)
         latest, now = look(), time.monotonic()
-    return list(found.values())
+    return list(reconnects.values())
 
 
 SLOW_ENTRIES = 64

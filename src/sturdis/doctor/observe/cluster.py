@@ -1,4 +1,4 @@
-"""Collects facts about a deployment in a cluster, and declares nodes off and back."""
+"""Collects facts about a Kubernetes deployment, and sets or removes the out-of-service taint."""
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -34,21 +34,21 @@ from sturdis.spec import Spec
 from sturdis.verify.cluster_target import ClusterTarget
 
 SECONDS = 20.0
-"""Longest run of the script in the container."""
+"""Timeout of `SCRIPT` in the container."""
 
 SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
-"""$1: a folder."""
+"""Prints the block counts and block size of the file system that holds the folder $1."""
 
 
 def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> ContainerFacts | Unseen:
-    """Return the facts that a running container shows."""
+    """Read the free disk space, and find outdated passwords, by exec in the server's container."""
     command = ["sh", "-c", SCRIPT, "sh", metadata.DATA_FOLDER]
     try:
         ran = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
     except ClusterError as error:
         return errors.because(error)
     unknown = logins.unknown(cluster, spec, ref, container)
-    stale = unknown if isinstance(unknown, Unseen) else frozenset(one.key for one in unknown)
+    stale = unknown if isinstance(unknown, Unseen) else frozenset(login.key for login in unknown)
     return ContainerFacts(_disk(ran.out.decode(errors="replace").removeprefix("disk ")), stale)
 
 
@@ -66,7 +66,7 @@ ATTEMPTS = 5
 
 
 def set_taint(cluster: Cluster, name: str) -> None:
-    """Set the taint, if it is not set.
+    """Give a node the out-of-service taint, unless it already has it.
 
     Raises:
         ClusterError: It is refused, or the node does not exist.
@@ -75,7 +75,7 @@ def set_taint(cluster: Cluster, name: str) -> None:
 
 
 def remove_taint(cluster: Cluster, name: str) -> None:
-    """Remove the taint, if it is set.
+    """Remove a node's out-of-service taint, if it has one.
 
     Raises:
         ClusterError: It is refused, or the node does not exist.
@@ -166,7 +166,7 @@ class ClusterObserver:
                 yield objects.place(self.spec, number)
 
     def _member_on(self, node: str) -> sentinel_pods.Serving | None:
-        """Return the one of several servers whose pod, or else whose volume, is on a node."""
+        """Return the Sentinel deployment's member whose pod, or else volume, is on a node."""
         for place in self._members():
             if (self.cluster.get(place.pod) or {"spec": {}})["spec"].get("nodeName") == node:
                 return sentinel_pods.Serving(place)
@@ -282,10 +282,10 @@ class ClusterObserver:
     def _attached(self, claim: Manifest | None) -> Sequence[Manifest] | Unseen:
         volume = ((claim or {}).get("spec") or {}).get("volumeName")
         try:
-            found = self.cluster.list(VOLUME_ATTACHMENT)
+            attachments = self.cluster.list(VOLUME_ATTACHMENT)
         except ClusterError as error:
             return _refused(error)
-        return [attachment for attachment in found if _volume_of(attachment) == volume]
+        return [attachment for attachment in attachments if _volume_of(attachment) == volume]
 
     def _answers(self, pod: Manifest) -> bool | Unseen:
         may_start_pod = bool(self._on_node)
@@ -310,8 +310,8 @@ class ClusterObserver:
         return look_inside(self.cluster, self.spec, self.place.pod, self.place.container)
 
 
-def _there(found: Manifest | Unseen | None) -> Manifest | None:
-    return found if isinstance(found, dict) else None
+def _there(manifest: Manifest | Unseen | None) -> Manifest | None:
+    return manifest if isinstance(manifest, dict) else None
 
 
 def _is_running(pod: Manifest, container: str) -> bool:

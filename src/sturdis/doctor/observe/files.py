@@ -1,4 +1,4 @@
-"""The append-only file in a data folder, read for damage while a server may write to it.
+"""Checks the append-only file in a data folder for damage, even while a server writes to it.
 
 Nothing is changed, and nothing is locked that a server needs. Of a running server each file is read
 up to the size that it had, and its last one may end in the middle of a write.
@@ -32,22 +32,23 @@ if TYPE_CHECKING:
     from sturdis.rdb.checksum import Verdict
 
 SECONDS = 8.0
-"""Longest reading: 300 to 600 MB of increments."""
+"""Time limit for reading a folder; enough for 300 to 600 MB of incremental files."""
 
 BYTES_PER_SECOND = 200 << 20
-"""How fast a base is read at least: what a plain disk gives; its checksum takes a fifth of that."""
+"""Assumed disk throughput, to decide whether a base file can be checksummed in time."""
 
 RECORD_BYTES_PER_SECOND = 10 << 20
-"""A tenth of how fast the records of a base are read: the increments need most of the time."""
+"""Assumed speed of parsing a base file. It is a tenth of the real speed, to leave most of the time
+for the incremental files."""
 
 STALE_SECONDS = 300
-"""Since when nobody may have written to a file that is called left behind."""
+"""A temporary file counts as left over once it has not been modified for this long."""
 
 AGAIN_SECONDS = 0.2
-"""Until an odd end of a file that is written to is looked at again."""
+"""Delay before rereading a live file whose tail looks corrupt."""
 
 TRIES = 3
-"""Times that the files are looked for again, where a rewrite replaced them meanwhile."""
+"""Maximum number of attempts, since a rewrite may replace the files during the read."""
 
 NOT_HERE = NotVisible("the server's files are not on this machine, or not in that folder")
 
@@ -58,7 +59,7 @@ class _MovedError(Exception):
 
 @dataclass
 class _Reading:
-    """How much was read, and how much was left."""
+    """The deadline and the accumulated results of reading one data folder."""
 
     until: float
     unread: int = 0
@@ -73,35 +74,35 @@ class _Reading:
 
 
 def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
-    """Read what a person takes for a data folder, in whichever form its data is."""
+    """Check a folder that the user named, whether it has an RDB, a single or a multi-part AOF."""
     try:
-        found = survey(folder)
-        files = _look_into(folder, found)
+        contents = survey(folder)
+        files = _look_into(folder, contents)
     except OSError as error:
         return Unseen(f"{error.filename or folder}: {error.strerror}")
-    if isinstance(files, DataFiles) and forms.passed_over(found):
-        return replace(files, passed_over=found)
-    if found.server is None or found.server.has_file:
+    if isinstance(files, DataFiles) and forms.passed_over(contents):
+        return replace(files, passed_over=contents)
+    if contents.server is None or contents.server.has_file:
         return files
     if not isinstance(files, DataFiles):
         files = DataFiles(str(folder), is_live=True)
-    return replace(files, unsaved=found)
+    return replace(files, unsaved=contents)
 
 
-def _look_into(folder: Path, found: FolderSurvey) -> DataFiles | NotVisible | Unseen:
-    is_live = found.server is not None or data_folder.is_held(folder / data_folder.LOCK)
-    manifests = [item.name for item in found.data if item.is_led]
+def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible | Unseen:
+    is_live = contents.server is not None or data_folder.is_held(folder / data_folder.LOCK)
+    manifests = [item.name for item in contents.data if item.is_led]
     parts = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
     if forms.USUAL in manifests or (parts and not manifests):
         files = look(folder, is_live=is_live)
-        newer = "" if is_live else forms.newer_beside(found)
+        newer = "" if is_live else forms.newer_beside(contents)
         if isinstance(files, DataFiles) and not is_live:
             notes = filter(None, (newer, _damaged_beside(folder / guard.SNAPSHOT)))
             return replace(files, notes=(*files.notes, *notes))
         return files
-    if found.newest and not found.newest.is_led and guard.MANIFEST not in found.names:
-        return _look_at_other_form(folder, found, found.newest, is_live=is_live)
-    names = {name for name in found.names if not is_of_the_system(name)}
+    if contents.newest and not contents.newest.is_led and guard.MANIFEST not in contents.names:
+        return _look_at_other_form(folder, contents, contents.newest, is_live=is_live)
+    names = {name for name in contents.names if not is_of_the_system(name)}
     return Unseen(data.no_data_folder(str(folder.absolute()), names, manifests))
 
 
@@ -119,12 +120,14 @@ def _damaged_beside(snapshot: Path) -> str:
 
 
 def _look_at_other_form(
-    folder: Path, found: FolderSurvey, newest: StoredData, *, is_live: bool
+    folder: Path, contents: FolderSurvey, newest: StoredData, *, is_live: bool
 ) -> DataFiles:
     reading = _Reading(time.monotonic() + SECONDS)
     _read_base(folder / newest.name, reading, is_live=is_live, is_last=True)
     command = forms.conversion(str(folder), newest)
-    note = data.other_form(newest.name, "" if is_live else f"{forms.look_first(found)}\n{command}")
+    note = data.other_form(
+        newest.name, "" if is_live else f"{forms.look_first(contents)}\n{command}"
+    )
     return DataFiles(
         str(folder), is_live, tuple(reading.problems), reading.torn, reading.unread,
         wrong_bytes=reading.wrong_bytes, conversion=command, notes=(*reading.notes, note),
@@ -134,13 +137,13 @@ def _look_at_other_form(
 def look(
     folder: Path, *, is_live: bool, parts: str = AOF_FOLDER, seconds: float = SECONDS
 ) -> DataFiles | NotVisible | Unseen:
-    """Read what a server keeps in `folder`.
+    """Check the multi-part append-only file in `folder`.
 
     Args:
         folder: The data folder.
         is_live: Whether a server runs on it.
         parts: The folder in it with the append-only file.
-        seconds: Longest reading.
+        seconds: The time limit.
     """
     try:
         for _ in range(TRIES):
@@ -202,7 +205,7 @@ def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) 
 
 
 def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -> None:
-    """Verify an RDB's checksum, and read the commands behind it, or in its place."""
+    """Check a base file: the checksum of its RDB part, if any, and then its commands."""
     size = path.stat().st_size
     if size > (reading.until - time.monotonic()) * BYTES_PER_SECOND:
         reading.unread += size
@@ -224,7 +227,7 @@ def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -
 
 
 def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[str]:
-    """Yield what was checked of an RDB in which nothing is known to be wrong."""
+    """Yield notes on how thoroughly an apparently intact RDB was checked."""
     if verdict.checksum is verdict.checksum.RIGHT:
         yield data.BASE_READ
     elif not verdict.unchecked:
@@ -248,30 +251,30 @@ def _judge(
         return
     if cut is None:
         return
-    told = f"{cut.size} bytes behind byte {cut.offset} of {path}: {cut.tail.value}"
+    description = f"{cut.size} bytes behind byte {cut.offset} of {path}: {cut.tail.value}"
     if is_live:  # zero bytes, which no write leaves while it is under way
         reading.problems.append(
-            LoadRefusal("data.corrupt", told, "the server writes on behind them")
+            LoadRefusal("data.corrupt", description, "the server writes on behind them")
         )
     else:
-        reading.torn = told
+        reading.torn = description
 
 
 def _scan(path: Path, reading: _Reading, start: int = 0) -> Scan | None:
-    """Read a file as a server does, and note a wrong byte that no server reads."""
-    found = _scan_once(path, reading, start, strict=True)
-    if found is None or found.tail is not Tail.CORRUPT:
-        return found
+    """Parse a file as Redis would, and record a corrupt byte that Redis would skip."""
+    scan = _scan_once(path, reading, start, strict=True)
+    if scan is None or scan.tail is not Tail.CORRUPT:
+        return scan
     as_read = _scan_once(path, reading, start, strict=False)
-    if as_read is None or as_read.fault > found.fault:
-        reading.wrong_bytes.append(f"byte {found.fault} of {path}")
+    if as_read is None or as_read.fault > scan.fault:
+        reading.wrong_bytes.append(f"byte {scan.fault} of {path}")
     return as_read
 
 
 def _scan_once(path: Path, reading: _Reading, start: int, *, strict: bool) -> Scan | None:
     """Read a file from `start` up to the size that it has now.
 
-    None: not to its end, and nothing odd before.
+    Return None if time ran out before the end and no corruption was found.
     """
     with path.open("rb", buffering=0) as file:
         file.seek(start)
@@ -287,11 +290,11 @@ def _scan_once(path: Path, reading: _Reading, start: int, *, strict: bool) -> Sc
                 read += len(chunk)
                 yield chunk
 
-        found = scans.scan(chunks(), strict=strict).behind(start)
+        scan = scans.scan(chunks(), strict=strict).behind(start)
     if read < size:
         reading.unread += size - read
-        return found if found.tail is Tail.CORRUPT else None
-    return found
+        return scan if scan.tail is Tail.CORRUPT else None
+    return scan
 
 
 def _stale(folder: Path, parts: Path) -> list[Path]:
@@ -303,14 +306,14 @@ def _stale(folder: Path, parts: Path) -> list[Path]:
 def _old(parts: Path) -> list[tuple[Path, os.stat_result]]:
     """Return temporary files of a running server that it no longer writes to.
 
-    The one of a rewrite that is under way is written to all the time, and named for its process;
-    that of a server in a container has another number here.
+    A running rewrite's file is named after its pid and modified constantly. Both are checked,
+    because a server in a container has a different pid on the host.
     """
-    found = []
+    stale = []
     recent = time.time() - STALE_SECONDS
     for path in _stale(parts.parent, parts):
         stat = path.stat()
         pid = path.stem.rpartition("-")[2]
         if stat.st_mtime < recent and not (pid.isdecimal() and Path("/proc", pid).exists()):
-            found.append((path, stat))
-    return found
+            stale.append((path, stat))
+    return stale

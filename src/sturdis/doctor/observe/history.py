@@ -25,31 +25,31 @@ from sturdis.replies import Command, Reply, count, strings, text, texts
 from sturdis.units import shortened
 
 SECONDS = 4.0
-"""Longest time for the queues of a database."""
+"""Time limit for reading the histories of one database's queues."""
 
 AT_ONCE = 50
-"""Queues that share round trips."""
+"""Number of queues read in one pipeline."""
 
 MOST_EVENTS, FEWEST_EVENTS = 1_000, 40
-"""Events that are read of a queue; a job has about four."""
+"""Bounds on the number of events read per queue. A job produces about four."""
 
 STREAM_EVENTS = 10_000
 """Events that BullMQ keeps by default."""
 
 ALL_EVENTS = 20_000
-"""Events that the queues of a database share."""
+"""Budget of events to read, divided among the queues of a database."""
 
 EVENT_BYTES = 2 << 20
 """Most bytes of one queue's events that are read: they contain the jobs' return values."""
 
 JOBS = 20
-"""Jobs that are read of a state."""
+"""Maximum number of jobs read per queue and state."""
 
 ALL_JOBS, FEWEST_JOBS = 5_000, 4
-"""Jobs of a state that the queues of a database share, and the fewest for one of them."""
+"""Budget of jobs per state, divided among a database's queues, and the minimum per queue."""
 
 OPTIONS = 40
-"""Options that are read of a job."""
+"""Maximum number of option names kept per job."""
 
 FIELDS = (
     "name", "timestamp", "processedOn", "finishedOn", "failedReason", "opts",
@@ -97,7 +97,7 @@ def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
 
 
 def all_events(link: Link, snapshot: QueueSnapshot, now_ms: int) -> list[Event]:
-    """Return as much of a queue's stream as is affordable, the oldest event first."""
+    """Return a queue's newest events in chronological order, up to about `EVENT_BYTES`."""
     size = count(link.call("MEMORY", "USAGE", snapshot.queue.key("events")))
     limit = min(STREAM_EVENTS, _affordable(snapshot.events, size))
     (reply,) = ask(link, [ask_newest(snapshot.queue, limit)])
@@ -113,39 +113,43 @@ def server_ms(link: Link) -> int:
 
 
 def seconds_left(reply: Reply) -> float | None:
-    """Return a reply of PTTL in seconds; infinite: the key does not expire; None: no key."""
+    """Convert a PTTL reply to seconds: infinite without an expiry, None for a missing key."""
     if not isinstance(reply, int) or reply == NO_KEY:
         return None
     return math.inf if reply < 0 else reply / 1000
 
 
 def _read_some(
-    link: Link, found: Sequence[QueueSnapshot], events: int, most_jobs: int
+    link: Link, snapshots: Sequence[QueueSnapshot], events: int, most_jobs: int
 ) -> Iterator[tuple[Queue, History]]:
     # Not `ask`: some managed servers refuse MEMORY, and the size is then unknown.
-    sizes = link.call_all([("MEMORY", "USAGE", one.queue.key("events")) for one in found])
+    sizes = link.call_all(
+        [("MEMORY", "USAGE", snapshot.queue.key("events")) for snapshot in snapshots]
+    )
     asked = [
-        _commands(one.queue, min(events, _affordable(one.events, count(size))), most_jobs)
-        for one, size in zip(found, sizes, strict=True)
+        _commands(snapshot.queue, min(events, _affordable(snapshot.events, count(size))), most_jobs)
+        for snapshot, size in zip(snapshots, sizes, strict=True)
     ]
     answers = ask_each(link, (tuple(commands.values()) for commands in asked))
     replies = [dict(zip(*pair, strict=True)) for pair in zip(asked, answers, strict=True)]
     now_ms = server_ms(link)
     bare = [_without_jobs(reply, now_ms) for reply in replies]
     if is_repeating():
-        bare = _with_events_added(link, found, bare)
-    ids = [_job_ids(reply, one) for reply, one in zip(replies, bare, strict=True)]
+        bare = _with_events_added(link, snapshots, bare)
+    ids = [_job_ids(reply, snapshot) for reply, snapshot in zip(replies, bare, strict=True)]
     distinct = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
     hashes = ask_each(
         link,
         (
-            _job_commands(one.queue, job)
-            for one, jobs in zip(found, distinct, strict=True)
+            _job_commands(snapshot.queue, job)
+            for snapshot, jobs in zip(snapshots, distinct, strict=True)
             for job in jobs
         ),
     )
     remaining = iter(hashes)
-    for one, reply, history, states, jobs in zip(found, replies, bare, ids, distinct, strict=True):
+    for snapshot, reply, history, states, jobs in zip(
+        snapshots, replies, bare, ids, distinct, strict=True
+    ):
         due = _due(reply, now_ms)
         records = {job: _job(job, next(remaining), now_ms, due.get(job)) for job in jobs}
         for job, score in lists.scores(reply["failed"]).items():
@@ -156,21 +160,25 @@ def _read_some(
             state: tuple(record for job in members if (record := records[job]))
             for state, members in states.items()
         }
-        yield one.queue, replace(history, **kept)
+        yield snapshot.queue, replace(history, **kept)
 
 
 def _with_events_added(
-    link: Link, found: Sequence[QueueSnapshot], histories: Sequence[History]
+    link: Link, snapshots: Sequence[QueueSnapshot], histories: Sequence[History]
 ) -> list[History]:
-    """Add the counters of streams that have waiting jobs, and more events than were read."""
+    """Add XINFO's `entries-added` for queues with waiting jobs and a partly read stream."""
     result = list(histories)
     long = [
-        at for at, one in enumerate(found) if one.waiting and one.events > len(result[at].events)
+        index
+        for index, snapshot in enumerate(snapshots)
+        if snapshot.waiting and snapshot.events > len(result[index].events)
     ]
-    infos = link.call_all([("XINFO", "STREAM", found[at].queue.key("events")) for at in long])
-    for at, info in zip(long, map(_items, infos), strict=True):
+    infos = link.call_all(
+        [("XINFO", "STREAM", snapshots[index].queue.key("events")) for index in long]
+    )
+    for index, info in zip(long, map(_items, infos), strict=True):
         added = dict(zip(info[::2], info[1::2], strict=False)).get(b"entries-added")
-        result[at] = replace(result[at], events_added=None if added is None else count(added))
+        result[index] = replace(result[index], events_added=None if added is None else count(added))
     return result
 
 
@@ -273,7 +281,7 @@ def _job_commands(queue: Queue, job: str) -> tuple[Command, ...]:
 
 
 def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> Job | None:
-    """Return a job from the replies to `_job_commands`; None: it has no data."""
+    """Return a job from the replies to `_job_commands`; None if it has no data."""
     values, expiry, lock = replies
     fields = {name: value or b"" for name, value in zip(FIELDS, _items(values), strict=False)}
     if len(fields) < len(FIELDS) or not fields["timestamp"]:
@@ -305,7 +313,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
 
 @lru_cache(maxsize=256)
 def _shared(value: _Value) -> _Value:
-    """Return an equal value that was seen lately: thousands of jobs have the same few."""
+    """Intern a value to save memory, since thousands of jobs share a few names and errors."""
     return value
 
 
@@ -331,7 +339,7 @@ def _option_names(field: Reply) -> frozenset[str]:
 
 
 def _age(at_ms: Reply, now_ms: int) -> float | None:
-    """Return the seconds since a Unix time in ms; None: it is missing, or no such time."""
+    """Return the seconds since a Unix time in ms; None if it is missing, or no such time."""
     is_time = isinstance(at_ms, bytes) and at_ms.isdigit() and len(at_ms) < len(str(2**63))
     return (now_ms - count(at_ms)) / 1000 if is_time and count(at_ms) else None
 

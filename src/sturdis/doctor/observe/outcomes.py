@@ -1,4 +1,4 @@
-"""Reads further back than a history does: the failed jobs, and the jobs that were added twice.
+"""Reads the failed set, older events and Bull's channels, and finds jobs that were added twice.
 
 The cost grows with the number of jobs, so the rounds of `watch` leave all of this out.
 """
@@ -27,22 +27,22 @@ from sturdis.redis.client import LINK_SECONDS, Link, RefusedError, ask
 from sturdis.replies import strings, text
 
 FAILURE_SECONDS, TWIN_SECONDS = 3.0, 1.0
-"""Time for all queues, after which no further one is read."""
+"""Time limits, over all queues, for reading failures and for finding duplicates."""
 
 ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
-"""Failed jobs that the queues share, and the fewest for one of them."""
+"""Budget of failed jobs to read, divided among the queues, and the minimum per queue."""
 
 ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
-"""Jobs of a state that the queues share in the search for twins, and the limits for one queue."""
+"""Budget of jobs per state to compare for duplicates, and its bounds per queue."""
 
 MAX_SUBSCRIPTIONS = 20
 
 PUBLISHED_STALL = "job stalled more than maxStalledCount"
-"""What Bull publishes for a job in whose hash it writes `STALLED`."""
+"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
 
 
 class Listener(AbstractContextManager["Listener"]):
-    """Listens to how the jobs of Bull end. If a job is removed at once, nothing else shows that."""
+    """Subscribes to Bull's outcome channels, the only trace of jobs that are removed at once."""
 
     def __init__(self, link: Link, snapshots: Sequence[QueueSnapshot]) -> None:
         self._subscription: Subscription | None = None
@@ -87,7 +87,7 @@ class Listener(AbstractContextManager["Listener"]):
 
 
 def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSamples, ...]:
-    """Return the samples with the failures and twins of as many queues as there is time for."""
+    """Add failures and duplicate jobs to the samples of as many queues as there is time for."""
     by_queue = {sample.queue: sample for sample in samples}
     now_ms = observe_history.server_ms(link)
     failing = sorted(filter(_may_have_failures, samples), key=lambda sample: -_kept(sample))

@@ -39,32 +39,33 @@ from sturdis.redis.search import QueueSearch, search_queues
 from sturdis.replies import Command, Reply, count, text, texts
 
 SEARCH_SECONDS = 5.0
-"""Longest search for queues, in all databases together: about ten million keys nearby."""
+"""Time limit of the SCAN for queues in all databases; about ten million keys at low latency."""
 
 LOOK_SECONDS = 8.0
-"""About how long to look at the queues, in all databases together; then the same once more. An
-idle machine looks at 5,000 in 3 s."""
+"""Approximate time limit for the first snapshot of all queues. An idle machine reads 5,000 queues
+in 3 s."""
 
 SAMPLED = 2_000
-"""Random keys of a database that are sampled: for ids, and keys outside queues."""
+"""Number of random keys sampled per database, to find job ids and keys outside queues."""
 
 LATER_SAMPLES, LATER_SECONDS = 5, 20.0
-"""Most further samples of the queues that may settle, and the time within which they begin."""
+"""Maximum number of extra samples of a queue that has only just stopped or grown, and the time
+after which no further sample starts."""
 
 QUEUES = 100
-"""Queues whose jobs are sampled together, the busiest first."""
+"""Number of queues whose jobs are sampled in one pipeline."""
 
 SAMPLE_SECONDS = 2.0
 """Longest time for sampling the jobs of a database."""
 
 FAILED = 10
-"""Fewest failed jobs by which a queue is judged."""
+"""Minimum number of failed jobs for which a failure rate is computed."""
 
 FAILING = 100
-"""Queues whose last events are read, those with the most failed jobs first."""
+"""Maximum number of queues whose failure rate is taken from their events."""
 
 LAST_EVENTS = 200
-"""Events that are read of a queue: those of about 50 jobs."""
+"""Number of events from which a failure rate is computed; about 50 jobs."""
 
 ACTIVE = 200
 """Active jobs of a queue that are sampled."""
@@ -79,13 +80,13 @@ COMPARISONS = 2_000_000
 """Unused, like `LISTS` and `SORTED`; released programs may import them."""
 
 CHECKED = Budget(seconds=3, keys=20_000)
-"""The sample of `queues check`."""
+"""Time and keys that `doctor` spends on `queues check`."""
 
 CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
-"""The same in each round of a routine."""
+"""The smaller budget for `queues check` in a round of `watch`."""
 
 SMALL_SERVER = 5_000
-"""Keys up to which each round of a routine checks them all."""
+"""On a server with at most this many keys, `watch` checks all keys instead of a sample."""
 
 CHECKED_FULLY = Budget(seconds=15)
 
@@ -160,18 +161,18 @@ def left_out(
     samples: Sequence[QueueSamples],
     coverage: Coverage | None = None,
 ) -> str:
-    """Return for people what there was no time or no right to sample; empty: nothing."""
+    """Describe what was skipped for lack of time or permission; empty if nothing was."""
     coverage = coverage or Coverage(
-        keys=sum(found.total for found in databases),
-        keys_searched=sum(found.searched for found in databases),
-        unread=sum(len(found.left_out) for found in databases),
+        keys=sum(database.total for database in databases),
+        keys_searched=sum(database.searched for database in databases),
+        unread=sum(len(database.left_out) for database in databases),
     )
     parts = [] if coverage.is_complete else [f"there may be more queues: {coverage}"]
     samples = [sample for sample in samples if sample.is_examined]
-    if unsampled := sum(one.before.active is None for one in samples):
+    if unsampled := sum(sampled.before.active is None for sampled in samples):
         sampled = len(samples) - unsampled
         parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
-    elif unread := sum(one.history is None and _is_used(one.after) for one in samples):
+    elif unread := sum(sampled.history is None and _is_used(sampled.after) for sampled in samples):
         parts.append(f"the recent events and jobs of {unread} queues were not read")
     return "; ".join(parts)
 
@@ -179,7 +180,7 @@ def left_out(
 def watch_some(
     link: Link, found: QueueSearch, names: Collection[Queue] | None, wait: Callable[[], None]
 ) -> tuple[QueueSamples, ...]:
-    """Sample some queues as `watch_queues` does, and keep the snapshots of the rest; None: all."""
+    """Sample the named queues, or all if `names` is None. The others keep their one snapshot."""
     if names is None:
         return watch_queues(link, found.databases, wait)
     narrowed = (
@@ -203,7 +204,7 @@ def watch_queues(
     lasted: docs/decisions/checks.md#restarts-and-bursts.
     """
     end = time.monotonic() + LATER_SECONDS
-    watches = [(found.db, _watch(link, found)) for found in databases]
+    watches = [(database.db, _watch(link, database)) for database in databases]
 
     def sample() -> Iterator[QueueSamples]:
         for db, watch in watches:
@@ -215,7 +216,7 @@ def watch_queues(
         wait()
         samples = tuple(sample())
         for _later in range(LATER_SAMPLES):
-            if time.monotonic() > end or not any(one.may_settle for one in samples):
+            if time.monotonic() > end or not any(sampled.may_settle for sampled in samples):
                 break
             wait()
             samples = tuple(sample())
@@ -223,54 +224,66 @@ def watch_queues(
 
     if is_repeating():
         return settled()
-    with Listener(link, [snapshot for found in databases for snapshot in found.queues]) as listener:
+    with Listener(
+        link, [snapshot for database in databases for snapshot in database.queues]
+    ) as listener:
         samples, published = settled(), listener.published()
     return with_outcomes(
-        link, [replace(one, published=published.get(one.queue)) for one in samples]
+        link, [replace(sampled, published=published.get(sampled.queue)) for sampled in samples]
     )
 
 
-def _watch(link: Link, found: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
-    """Yield nothing after the first sample of a database, and the last two after each other."""
-    before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in found.queues}
+def _watch(link: Link, database: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
+    """Sample a database at each step. Yield () first, and then each queue's last two samples."""
+    before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
     # The search may be seconds old, and rates need the time between the samples.
-    moving = [one.queue for one in found.queues if one.waiting][:QUEUES]
+    moving = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]
     before |= _look(link, moving)
     began = time.monotonic()
-    jobs = _sample_busiest(link, found, before)
-    failures = _failures(link, found.queues)
+    jobs = _sample_busiest(link, database, before)
+    failures = _failures(link, database.queues)
     yield ()
     settled: list[QueueSamples] = []
     while True:
         now = time.monotonic()
         seconds = dict.fromkeys(moving, now - began)
         samples = [
-            replace(one, failures=failures.get(one.queue), seconds=seconds.get(one.queue, 0.0))
-            for one in _sample_again(link, before, jobs)
+            replace(
+                sampled,
+                failures=failures.get(sampled.queue),
+                seconds=seconds.get(sampled.queue, 0.0),
+            )
+            for sampled in _sample_again(link, before, jobs)
         ]
         yield [*settled, *samples]
-        settled += [one for one in samples if not one.may_settle]
-        before = {one.queue: one.after for one in samples if one.may_settle}
+        settled += [sampled for sampled in samples if not sampled.may_settle]
+        before = {sampled.queue: sampled.after for sampled in samples if sampled.may_settle}
         moving, began = list(before), now
 
 
 def _sample_again(
     link: Link, before: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
 ) -> list[QueueSamples]:
-    """Take the next sample of some queues. `jobs` has those whose jobs are sampled, with ids."""
+    """Sample the queues again. Jobs are checked only for the queues that are keys of `jobs`."""
     if not before:
         return []
-    again = {name: None for name, one in before.items() if name in jobs or unfinished(one.counts)}
+    again = {
+        name: None
+        for name, snapshot in before.items()
+        if name in jobs or unfinished(snapshot.counts)
+    }
     after = {queue: sample for queue, sample in before.items() if queue not in again}
     after |= _look(link, tuple(again))
-    used = sorted(filter(_is_used, after.values()), key=lambda one: -unfinished(one.counts))
+    used = sorted(
+        filter(_is_used, after.values()), key=lambda snapshot: -unfinished(snapshot.counts)
+    )
     try:
         histories = observe_history.read(link, used)
     except RefusedError:  # `left_out` says so; the samples are still worth judging
         histories = {}
     sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
-    while some := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
-        after |= _sample_jobs(link, after, some)
+    while batch := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
+        after |= _sample_jobs(link, after, batch)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue))
         for queue, sample in after.items()
@@ -279,8 +292,8 @@ def _sample_again(
 
 
 def _look(link: Link, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
-    found = queues.look(link, names, late_ms=LATE_MS)
-    return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in found}
+    snapshots = queues.look(link, names, late_ms=LATE_MS)
+    return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in snapshots}
 
 
 def _is_used(queue: QueueSnapshot) -> bool:
@@ -288,7 +301,7 @@ def _is_used(queue: QueueSnapshot) -> bool:
 
 
 def _sample_busiest(
-    link: Link, found: FoundQueues, samples: dict[Queue, QueueSample]
+    link: Link, database: FoundQueues, samples: dict[Queue, QueueSample]
 ) -> dict[Queue, list[str]]:
     """Sample the jobs of as many queues as there is time for, and add them to `samples`.
 
@@ -296,42 +309,45 @@ def _sample_busiest(
         For each of these queues the ids of jobs in the sample of all keys.
     """
     end = time.monotonic() + SAMPLE_SECONDS
-    busiest = sorted(found.queues, key=lambda snapshot: -unfinished(snapshot.counts))
-    jobs = _jobs_among(found.sample, [snapshot.queue for snapshot in busiest])
+    busiest = sorted(database.queues, key=lambda snapshot: -unfinished(snapshot.counts))
+    jobs = _jobs_among(database.sample, [snapshot.queue for snapshot in busiest])
     sampled: dict[Queue, list[str]] = {}
     remaining = iter(jobs.items())
-    while time.monotonic() < end and (some := dict(islice(remaining, QUEUES))):
-        samples |= _sample_jobs(link, samples, some)
-        sampled |= some
+    while time.monotonic() < end and (batch := dict(islice(remaining, QUEUES))):
+        samples |= _sample_jobs(link, samples, batch)
+        sampled |= batch
     return sampled
 
 
-def _failures(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, Failures]:
+def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Failures]:
     """Return how many jobs failed, for queues with at least a few such jobs."""
-    some = [snapshot for snapshot in found if snapshot.counts.get("failed", 0) >= FAILED]
-    some.sort(key=lambda snapshot: -snapshot.counts["failed"])
-    last = ask(link, (("ZREVRANGE", one.queue.key("failed"), 0, 0, "WITHSCORES") for one in some))
+    failing = [snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= FAILED]
+    failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
+    last = ask(
+        link,
+        (("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing),
+    )
     now_ms = observe_history.server_ms(link)
     ended = [entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last]
     more = ask_each(
         link,
         (
             (
-                ("HGET", one.queue.key(text(job)), "failedReason"),
-                ask_newest(one.queue, LAST_EVENTS),
+                ("HGET", candidate.queue.key(text(job)), "failedReason"),
+                ask_newest(candidate.queue, LAST_EVENTS),
             )
-            for one, (job, _at) in zip(some[:FAILING], ended, strict=False)
+            for candidate, (job, _at) in zip(failing[:FAILING], ended, strict=False)
         ),
     )
-    more += [[None, None]] * (len(some) - len(more))
+    more += [[None, None]] * (len(failing) - len(more))
     failures = {}
-    for one, (_job, at), (reason, events) in zip(some, ended, more, strict=True):
+    for candidate, (_job, failed_ms), (reason, events) in zip(failing, ended, more, strict=True):
         failed, finished = _outcomes(events)
         if finished < FAILED:  # no or few events: judge by all jobs that were ever added
-            failed = one.counts["failed"]
-            finished = max(one.counter, failed + one.counts.get("completed", 0))
-        failures[one.queue] = Failures(
-            failed, finished, _since(count(at), now_ms), text(reason or b"")
+            failed = candidate.counts["failed"]
+            finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
+        failures[candidate.queue] = Failures(
+            failed, finished, _since(count(failed_ms), now_ms), text(reason or b"")
         )
     return failures
 
@@ -343,19 +359,24 @@ def _outcomes(events: Reply) -> tuple[int, int]:
 
 
 def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:
-    """Return the samples, with more about the queues whose jobs nobody fetches."""
-    still = [one for one in samples if one.stands_still or one.after.unlocked]
-    replies = ask_each(link, (_standstill_commands(one.queue) for one in still))
-    newest = [(one.queue, texts(reply[2])) for one, reply in zip(still, replies, strict=True)]
+    """Add `Standstill` details to the queues that do not move or have unlocked active jobs."""
+    stuck = [sampled for sampled in samples if sampled.stands_still or sampled.after.unlocked]
+    replies = ask_each(link, (_standstill_commands(sampled.queue) for sampled in stuck))
+    newest = [
+        (sampled.queue, texts(reply[2])) for sampled, reply in zip(stuck, replies, strict=True)
+    ]
     started = ask_each(
         link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
     )
     now_ms = observe_history.server_ms(link)
-    found = {
-        one.queue: _standstill(one, reply, begun, now_ms)
-        for one, reply, begun in zip(still, replies, started, strict=True)
+    standstills = {
+        sampled.queue: _standstill(sampled, reply, begun, now_ms)
+        for sampled, reply, begun in zip(stuck, replies, started, strict=True)
     }
-    return [replace(one, standstill=found.get(one.queue, one.standstill)) for one in samples]
+    return [
+        replace(sampled, standstill=standstills.get(sampled.queue, sampled.standstill))
+        for sampled in samples
+    ]
 
 
 def _standstill_commands(queue: Queue) -> tuple[Command, ...]:
@@ -415,7 +436,7 @@ def _job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
 def _not_counted(
     link: Link, queue: Queue, listed: Collection[str], others: Collection[str], counter: int
 ) -> set[str]:
-    """Return those ids above the counter that it has not given out.
+    """Return the numeric ids above the queue's id counter that the counter did not generate.
 
     A client may choose such an id in Bull and BullMQ 1 to 4. A key that is in no list and has no
     options is the application's own.
@@ -424,13 +445,15 @@ def _not_counted(
     options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
     return {
         job
-        for job, found in zip(above, options, strict=True)
-        if (b'"jobId"' in found if isinstance(found, bytes) else job not in listed)
+        for job, stored_options in zip(above, options, strict=True)
+        if (
+            b'"jobId"' in stored_options if isinstance(stored_options, bytes) else job not in listed
+        )
     }
 
 
 def _sample_jobs(
-    link: Link, seen: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
+    link: Link, snapshots: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
 ) -> dict[Queue, QueueSample]:
     """Sample the jobs of some queues. `jobs` has ids that are known already."""
     samples, active_jobs, all_jobs = [], [], []
@@ -442,7 +465,7 @@ def _sample_jobs(
         ids = {*listed, *jobs[queue]}
         ids -= _not_counted(link, queue, listed, jobs[queue], count(counter))
         sample = replace(
-            seen[queue],
+            snapshots[queue],
             counter=count(counter),
             highest=Numbers.of(job.encode() for job in ids).given,
             active=frozenset(active),
@@ -464,17 +487,18 @@ def _sample_jobs(
 def _absent(
     link: Link, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
 ) -> list[frozenset[str]]:
-    """Return, for each queue, the jobs that lack a key."""
-    # As a rule none does, which one command shows. Any other reply means to ask for each job.
+    """Return, for each queue, the job ids for which the key `<id><part>` does not exist."""
+    # Usually all keys exist, which one EXISTS per queue proves. Otherwise each key is checked.
     jobs = list(jobs)
     for start in range(0, len(jobs), QUEUES):
-        some = [at for at in range(start, min(start + QUEUES, len(jobs))) if jobs[at]]
+        batch = [index for index in range(start, min(start + QUEUES, len(jobs))) if jobs[index]]
         asked = [
-            ("EXISTS", *(samples[at].queue.key(job + part) for job in jobs[at])) for at in some
+            ("EXISTS", *(samples[index].queue.key(job + part) for job in jobs[index]))
+            for index in batch
         ]
-        for at, found in zip(some, link.call_all(asked), strict=True):
-            if found == len(jobs[at]):
-                jobs[at] = frozenset()
+        for index, existing_keys in zip(batch, link.call_all(asked), strict=True):
+            if existing_keys == len(jobs[index]):
+                jobs[index] = frozenset()
     existing = ask_each(
         link,
         (

@@ -27,7 +27,7 @@ ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
 """Beginnings of replies that only a running server gives."""
 
 EXEC_SECONDS = 30.0
-"""Longest wait for another server's pod to ask."""
+"""Timeout for sending PING from another pod of the deployment."""
 
 
 KUBELET_SECONDS = streams.HANDSHAKE_SECONDS
@@ -77,7 +77,7 @@ def conclude(
     *,
     direct: bool | Unseen,
 ) -> bool | Unseen:
-    """Return whether a pod answers, or why that is unknown.
+    """Decide from the probes' results whether a pod is alive; Unseen if they may be blocked.
 
     Args:
         spec: The deployment's spec.
@@ -113,13 +113,13 @@ def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
 def _policies(cluster: Cluster, spec: Spec, pod: Manifest) -> Sequence[str] | Unseen:
     """Return the names of the policies that select a pod."""
     try:
-        found = cluster.list(NETWORK_POLICY, spec.namespace)
+        policies = cluster.list(NETWORK_POLICY, spec.namespace)
     except ClusterError as error:
         return errors.because(error)
     labels = pod["metadata"].get("labels") or {}
     return [
         policy["metadata"]["name"]
-        for policy in found
+        for policy in policies
         if matches(policy["spec"].get("podSelector") or {}, labels)
         if "Ingress" in policy["spec"].get("policyTypes", ["Ingress"])
     ]
@@ -140,7 +140,7 @@ def _ping(
                 return _ping_from(cluster, ref, address)
         except ClusterError:  # another pod may do
             continue
-    images = {one["name"]: one["image"] for one in pod["spec"]["containers"]}
+    images = {container["name"]: container["image"] for container in pod["spec"]["containers"]}
     if not may_start_pod or objects.CONTAINER not in images:
         return Unseen("no pod was started to ask from inside")
     return ping_from_new_pod(cluster, spec, images[objects.CONTAINER], address, port=REDIS_PORT)
@@ -150,7 +150,7 @@ def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unsee
     command = ("sh", "-c", kubernetes_pod.ASK, "sh", address)
     ran = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
     lines = (line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines())
-    said = {line[0]: line[1] for line in lines if len(line) > 1}
-    if "reply" not in said:
+    fields = {line[0]: line[1] for line in lines if len(line) > 1}
+    if "reply" not in fields:
         return Unseen(f"{peer} could not ask")
-    return kubernetes_pod.read_answer(said)
+    return kubernetes_pod.read_answer(fields)

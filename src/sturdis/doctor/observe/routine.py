@@ -1,4 +1,4 @@
-"""Examinations that repeat, as those of `watch`: each has a fixed cost, and keeps its samples."""
+"""State that lets `watch` run `doctor` in rounds, at a bounded cost, and reuse its samples."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ WITHHELD = "[error text withheld]"
 
 
 class Glance(Struct, frozen=True):
-    """A master before any of its queues is examined."""
+    """A master's INFO, connections and queue snapshots, read before any job is sampled."""
 
     at: float
     """When `info` was read, by our clock."""
@@ -31,30 +31,30 @@ class Glance(Struct, frozen=True):
 
 
 class Focus(Struct, frozen=True):
-    """What deserves a close look on a master."""
+    """The queues of a master to examine in detail in this round."""
 
     queues: Collection[Queue] = ()
     is_timed: bool = False
-    """Whether the server is to be sampled over time, even if no queue is."""
+    """Whether to measure the server's load and disk even if no queue is examined."""
 
 
 class Guide(Protocol):
-    """Follows the jobs of a target, and so knows where to look. `watch` is one."""
+    """Chooses the queues to examine from the job events that it follows; `watch` implements it."""
 
     def focus(self, link: Link, glance: Glance) -> Focus:
-        """Return what to examine on a master, unless the round is a survey."""
+        """Choose the queues to examine. The choice is ignored in a round that examines all."""
 
     def catch_up(self, link: Link) -> None:
-        """Take in what has happened on a master while it was sampled."""
+        """Process the events that arrived on a master while it was sampled."""
 
 
 class Routine:
-    """What the examinations of one target share.
+    """State shared by repeated runs of `doctor` on one target.
 
     Args:
         error_texts: Whether findings may quote the errors of jobs, which can hold personal data.
-        repeats: False: it examines once, and reads as much as a plain `doctor`.
-        guide: None: every queue is examined.
+        repeats: False for a single run, which reads as much as a plain `doctor`.
+        guide: Chooses the queues to examine; None examines all.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Routine:
 
     @contextmanager
     def round(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
-        """Make `doctor` a part of the routine in the block; yield its sample of each master.
+        """Apply this state to `doctor` within the block; yield a list that collects its samples.
 
         Args:
             is_survey: Whether to sample the keys and to examine every queue.
@@ -89,7 +89,7 @@ class Routine:
             self._samples = []
 
     def keep(self, activity: ServerActivity) -> ServerActivity:
-        """Record the sample of a master, and return it as it is to be judged."""
+        """Record and return a master's sample, with job errors redacted unless they are allowed."""
         if not self._error_texts and not isinstance(activity.queues, Unseen):
             activity = replace(activity, queues=tuple(map(_without_errors, activity.queues)))
         self._samples.append(activity)
@@ -100,7 +100,7 @@ ROUTINE: ContextVar[Routine | None] = ContextVar("routine", default=None)
 
 
 def is_repeating() -> bool:
-    """Return whether this examination is one of many, so that its cost must be fixed."""
+    """Return whether `doctor` runs as a round of `watch`, so that its cost must be bounded."""
     routine = ROUTINE.get()
     return routine is not None and routine.repeats
 
@@ -112,14 +112,14 @@ def checks_all_keys() -> bool:
 
 
 def _without_errors(queue: QueueSamples) -> QueueSamples:
-    """Remove the texts before they are judged, so that no diagnosis can quote one."""
+    """Redact the jobs' error messages, so that no diagnosis can quote personal data."""
     failures, history = queue.failures, queue.history
     if failures is not None:
         failures = replace(failures, reason=_of_library(failures.reason))
     if history is not None:
         events = tuple(
-            replace(one, detail=_of_library(one.detail)) if one.kind == "failed" else one
-            for one in history.events
+            replace(event, detail=_of_library(event.detail)) if event.kind == "failed" else event
+            for event in history.events
         )
         history = replace(history, events=events, **_jobs_without_errors(history))
     groups, published = queue.failed_groups, queue.published
@@ -153,7 +153,7 @@ def _jobs_without_errors(history: History) -> dict[str, tuple[Job, ...]]:
 
 
 def _of_library(error: str) -> str:
-    """Return as much of an error as BullMQ or Bull wrote itself."""
+    """Return the part of an error that BullMQ or Bull wrote; a placeholder for any other error."""
     if not error or error.startswith((*LOCK_ERRORS, outcomes.NO_HANDLER)):
         return error
     signs = (outcomes.STALLED, *(known.sign for known in outcomes.KNOWN_ERRORS))

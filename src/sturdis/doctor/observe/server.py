@@ -76,7 +76,7 @@ def watch_server(
 def _sample_queues(
     link: Link, search: QueueSearch, glance: Glance, pause: "_Pause"
 ) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
-    """Examine all queues closely, or for `watch` those that give a reason."""
+    """Examine all queues, or in a round of `watch` only those that it selects."""
     guide = routine.guide if (routine := ROUTINE.get()) else None
     focus = guide.focus(link, glance) if guide else None
     names = focus.queues if focus and search.is_glance else None
@@ -101,17 +101,17 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
     began, read_at = time.monotonic(), time.time()
     pause, clients = _Pause(link, seconds, turns), partial(_list_clients, link)
     earlier = clients()
-    found = client.seen(lambda: observe_queues.search(link))
+    search = client.seen(lambda: observe_queues.search(link))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
     check: KeyCheck | Unseen
-    if isinstance(found, Unseen):
-        queues = memory = check = found
-        coverage = not_searched(found)
+    if isinstance(search, Unseen):
+        queues = memory = check = search
+        coverage = not_searched(search)
         pause.wait()
     else:
-        coverage, glance = found.coverage, Glance(read_at, before, earlier, found.queues)
-        queues, memory, check = _sample_queues(link, found, glance, pause)
+        coverage, glance = search.coverage, Glance(read_at, before, earlier, search.queues)
+        queues, memory, check = _sample_queues(link, search, glance, pause)
     after, latest = (_counters(link), clients()) if pause.has_waited else (before, earlier)
     took = time.monotonic() - began
     has_time = took < LINK_SECONDS / 2
@@ -126,8 +126,8 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         memory=memory,
         check=check,
         skipped=""
-        if isinstance(found, Unseen) or isinstance(queues, Unseen)
-        else observe_queues.left_out(found.databases, queues, coverage),
+        if isinstance(search, Unseen) or isinstance(queues, Unseen)
+        else observe_queues.left_out(search.databases, queues, coverage),
         coverage=coverage,
         denials=() if isinstance(after, Unseen) else _denials(link, after),
         flushes=_flushes(before if isinstance(after, Unseen) else after),
@@ -171,7 +171,7 @@ def _flushes(info: Mapping[str, str]) -> dict[str, int]:
 
 
 def _counters(link: Link) -> Mapping[str, str] | Unseen:
-    """Return INFO with the statistics of commands; one packet, so that their counts agree."""
+    """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
     usual, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(usual, ErrorReply):
         return Unseen(f"INFO is refused: {usual.text}")
@@ -187,11 +187,13 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
         return ()  # within a script, a denial counts as ERR
     log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
-    return tuple(_denial(one, infos.texts(users)) for one in entries if isinstance(one, tuple))
+    return tuple(
+        _denial(entry, infos.texts(users)) for entry in entries if isinstance(entry, tuple)
+    )
 
 
 LOADER = "id=18446744073709551615 "
-"""Begins the description of the client that runs the commands of the append-only file."""
+"""How ACL LOG's `client-info` starts for the internal client that replays the AOF."""
 
 
 def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...] | Unseen:
@@ -200,9 +202,9 @@ def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]
     log = link.call("ACL", "LOG", 1 << 16)  # all: these are the oldest entries
     if not isinstance(log, tuple):
         return Unseen(f"ACL LOG is refused: {text(log)}")
-    entries = (one for one in log if isinstance(one, tuple))
-    of_loader = (one for one in entries if any(text(word).startswith(LOADER) for word in one))
-    return tuple(_denial(one, ("default",)) for one in of_loader)
+    entries = (entry for entry in log if isinstance(entry, tuple))
+    of_loader = (entry for entry in entries if any(text(word).startswith(LOADER) for word in entry))
+    return tuple(_denial(finding, ("default",)) for finding in of_loader)
 
 
 WRITES = (
@@ -213,7 +215,7 @@ WRITES = (
 """Writes of BullMQ's scripts, without their first key. They are only given to ACL DRYRUN."""
 
 MOST_QUEUES = 100
-"""Queues whose keys are tried against the rules of the user `default`."""
+"""Maximum number of queues whose keys are tested with ACL DRYRUN."""
 
 
 def _denied_to_default(
@@ -224,7 +226,7 @@ def _denied_to_default(
         return ()
     if not transactions.is_checking(info):
         return ()
-    keys = [one.queue.key("wait") for one in queues[:MOST_QUEUES]]
+    keys = [queue.queue.key("wait") for queue in queues[:MOST_QUEUES]]
     tried: list[Command] = [("LPUSH", key, "v") for key in keys]
     for name, *words in map(str.split, WRITES):
         tried.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in words)))
@@ -232,7 +234,9 @@ def _denied_to_default(
     if isinstance(link.call(*dry_runs[0]), ErrorReply):  # we may not ask, or it is Redis 6
         return ()
     answers = zip(tried, link.call_all(dry_runs), strict=True)
-    denied = (str(command[0]) for command, one in answers if type(one) is bytes and one != b"OK")
+    denied = (
+        str(command[0]) for command, answer in answers if type(answer) is bytes and answer != b"OK"
+    )
     return tuple(dict.fromkeys(denied))
 
 
@@ -356,7 +360,7 @@ def _watch(address: Address, facts: ServerFacts, folder: Path | None) -> ServerA
 def _files(
     address: Address, facts: ServerFacts, folder: Path | None
 ) -> DataFiles | NotVisible | Unseen:
-    """Read the files in `folder`; None: in the server's own, if that is on this machine."""
+    """Check the files in `folder`, or if that is None in the `dir` of a local server."""
     if is_repeating():  # reading them takes longer the more data there is
         return observe_files.NOT_HERE
     if folder is not None:
