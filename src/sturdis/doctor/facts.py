@@ -230,8 +230,12 @@ class QueueSamples(Struct, frozen=True):
     @property
     def has_lost_its_mark(self) -> bool:
         """Whether the `stalled-check` key, which workers renew, was missing at every read."""
-        samples = self.before.is_checked, self.after.is_checked, self.standstill.checked is not None
-        return self.history is not None and not any(samples)
+        key_existed = (
+            self.before.is_checked,
+            self.after.is_checked,
+            self.standstill.checked is not None,
+        )
+        return self.history is not None and not any(key_existed)
 
     @property
     def may_settle(self) -> bool:
@@ -394,14 +398,17 @@ class ServerActivity(Struct, frozen=True, dict=True):
         """
         if any(client.has_fetched for client in self.workers.get("", ())):
             return frozenset()
-        return frozenset(
-            queue.queue
-            for queue in (self.queues if isinstance(self.queues, Sequence) else ())
-            if queue.after.is_of_bull
-            and not (queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on)
-            and (named := self._named_in_database(queue.queue))
-            and not any(client.has_fetched for client in named)
-        )
+        without_worker = set()
+        for queue in self.queues if isinstance(self.queues, Sequence) else ():
+            is_served = (
+                queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on
+            )
+            if is_served or not queue.after.is_of_bull:
+                continue
+            named = self._named_in_database(queue.queue)
+            if named and not any(client.has_fetched for client in named):
+                without_worker.add(queue.queue)
+        return frozenset(without_worker)
 
     def named_for(self, queue: Queue) -> list[Client]:
         """Return the connections that are named for a queue, in whatever database."""

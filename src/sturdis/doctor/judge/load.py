@@ -121,9 +121,8 @@ def usage(load: Load) -> dict[str, Usage]:
     for field, value in load.after.items():
         if field.startswith("cmdstat_"):
             old, new = replies.parts(load.before.get(field, "")), replies.parts(value)
-            calls, usec = (
-                replies.number(new, n) - replies.number(old, n) for n in ("calls", "usec")
-            )
+            calls = replies.number(new, "calls") - replies.number(old, "calls")
+            usec = replies.number(new, "usec") - replies.number(old, "usec")
             if calls > 0:
                 by_command[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
     return by_command

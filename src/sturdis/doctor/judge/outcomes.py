@@ -431,9 +431,8 @@ def _retrying(
         return
     worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))
     oldest = max(job.started or 0 for job in jobs)
-    completions = (*(job.finished for job in history.completed), *(
-        event.age for event in history.of_kind("completed")
-    ))  # fmt: skip
+    completions = [job.finished for job in history.completed]
+    completions += [event.age for event in history.of_kind("completed")]
     succeeds = any(age is not None and age < oldest + 60 for age in completions)
     all_fail = len(jobs) >= FEW and not succeeds
     if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:

@@ -306,14 +306,12 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
 
 
 def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
-    events = reply if isinstance(reply, tuple) else ()
-    return {
-        text(name): Latency(now - at, last, longest)
-        for name, at, last, longest, *_more in (
-            event for event in events if isinstance(event, tuple)
-        )
-        if isinstance(at, int) and isinstance(last, int) and isinstance(longest, int)
-    }
+    latencies = {}
+    for event in reply if isinstance(reply, tuple) else ():
+        match event:
+            case (name, int() as timestamp, int() as last, int() as longest, *_more):
+                latencies[text(name)] = Latency(now - timestamp, last, longest)
+    return latencies
 
 
 def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
