@@ -121,7 +121,7 @@ def make_copy(
         try:
             _copy_all(path, keep, partial, tell)
             require_same()
-        except DataError:
+        except (DataError, OSError):  # a full disk must not stay full
             shutil.rmtree(partial, ignore_errors=True)
             raise
         partial.rename(keep)
