@@ -306,7 +306,8 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
 
 def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
     """Return whether the proxy's Deployment makes way for its DaemonSet, or the reverse."""
-    removed = {step.ref.kind for step in steps if step.action is Action.REMOVE}
+    of_proxy = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
+    removed = {step.ref.kind for step in of_proxy if step.action is Action.REMOVE}
     return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})
 
 
