@@ -150,5 +150,5 @@ def learn(
             f"the server of {pod} does not take the new passwords",
             why=(result.err or result.out).decode(errors="replace").strip() or "it says nothing",
             do=cluster.commands.kubectl("delete", "pod", pod.name)
-            + "    when seconds without a server suit you: it starts with the new ones",
+            + "    restarts the server with the new ones, which takes a few seconds",
         )

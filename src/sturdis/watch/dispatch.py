@@ -90,7 +90,7 @@ class Dispatcher:
                 Severity.SERIOUS,
                 "the heartbeat of watch does not arrive",
                 self._state.heartbeat_failure,
-                "If watch stops, nobody may be told.",
+                "If watch stops, it may go unnoticed.",
                 f"compare its URL with that of the check; {sturdis()} watch --test    tries it",
             )
         ]

@@ -37,7 +37,7 @@ HOUR = 3600
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Limits repeated notifications, such as for a server that crashes in a loop."""
 
-REPEATS = "This keeps happening; only three such events are told an hour, or a far larger loss."
+REPEATS = "This keeps happening; after three messages in an hour, only a far larger loss is sent."
 
 
 class NodeMark(Struct, frozen=True):
