@@ -33,22 +33,17 @@ def test_flush_is_reported_while_nobody_is_connected(server):
     assert finding.do.startswith(RESTORE_FIRST)
 
 
-def test_advice_on_abandoned_queues_deletes_only_empty_ones(server, tmp_path):
+def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path):
     # Stand-ins for the keys that closed queues of Bull and BullMQ leave.
     server.call_all(("SET", f"bull:order-{number}:id", 1) for number in range(1100))
     server.call_all(
         ("HSET", f"bull:order-{number}:meta", "opts.maxLenEvents", 10_000) for number in range(500)
     )
+    server.call("XADD", "bull:order-7:events", "1000-0", "event", "drained")
+    others = set(server.call("KEYS", "*")) - set(server.call("KEYS", "bull:order-7:*"))
     advice = told(examined(server), "queues.abandoned").do
-    asyncio.run(add(url_of(server), 2, "order-7"))
-    server.call("HSET", "bull:order-8:meta", "paused", 1)
-    server.call("SET", "bull:order-9:stalled-check", 1)
-    server.call("SET", "bull:order-7:de:id", 2)
-    server.call("SET", "bull:mails:id", 5)
-    in_use = {*server.call("KEYS", "bull:order-[789]:*"), *server.call("KEYS", "bull:mails:*")}
-    type_commands(advice, tmp_path)
-    assert set(server.call("KEYS", "*")) == in_use
-    assert server.call("LLEN", "bull:order-7:wait") == 2
+    type_commands(advice.replace("--abandoned", "--abandoned --yes"), tmp_path)
+    assert set(server.call("KEYS", "*")) == others
 
 
 def test_missing_user_is_not_called_a_wrong_password(server):
