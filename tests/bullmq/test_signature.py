@@ -53,6 +53,7 @@ def test_errors_that_differ_only_in_values_have_one_signature(template, values):
         ("read {}", ["ECONNRESET", "ETIMEDOUT"]),
         ("Query failed: {}", ["P2002", "P2025", "E11000", "ORA-00942"]),
         ("failed (SQLSTATE {})", ["23505", "40P01", "40001"]),
+        ("ffmpeg exited with {}", ["1", "137"]),
         ("ffmpeg exited with code {}", ["1", "137"]),
         ("{}: failed", ["PrismaClientKnownRequestError", "JsonWebTokenError", "getUserById"]),
         ("Cannot read properties of undefined (reading '{}')", ["id", "name"]),
@@ -96,3 +97,7 @@ def test_headline_skips_leading_line_breaks_and_adds_the_cause():
 def test_any_text_has_a_short_signature(message):
     assert len(signature(message)) <= MAX_SIGNATURE
     assert signature_id(message).isalnum()
+
+
+def test_headline_masks_passwords_in_urls():
+    assert headline("no postgres://app:p@ss@db/app") == "no postgres://app:***@db/app"

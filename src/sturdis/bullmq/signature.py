@@ -17,6 +17,7 @@ ID_LENGTH = 8
 _STACK_FRAME = re.compile(r"at .*(?::\d+\)?|\))")
 _INTRODUCTIONS = (":", " invocation in")
 
+_PASSWORD = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
 _URL = re.compile(r"(?<=\w://)(?:[^\s/@]*@)?([^\s/?#:'\"`)]*)[^\s'\"`)]*")
 _MONTH = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]{0,6}"
 _VALUE = re.compile(
@@ -42,7 +43,7 @@ _CODE = re.compile(
 
 _BEFORE_CODE = re.compile(
     r"(?:(?<!zip )(?<!postal )(?<!promo )(?<!coupon )(?<!product )(?<!verification )code"
-    r"|status|errno|sqlstate|signal|\bhttp(?:/[\d.]+)?)[\s\"':=(\[]*$",
+    r"|status|exit(?:ed)?(?: with)?|errno|sqlstate|signal|\bhttp(?:/[\d.]+)?)[\s\"':=(\[]*$",
     re.IGNORECASE,
 )
 _MAX_CODE = 5
@@ -76,7 +77,8 @@ def headline(message: str) -> str:
     """Return the line of an error that says what happened.
 
     That is the first line with text. If it only introduces the cause, as Prisma's does, the last
-    line is added. JSON that is spread over lines, as Zod's is, is joined.
+    line is added. JSON that is spread over lines, as Zod's is, is joined. Passwords in URLs are
+    masked.
     """
     lines = [line for line in map(str.strip, message.splitlines()) if line] or [""]
     first = lines[0]
@@ -85,7 +87,7 @@ def headline(message: str) -> str:
         first = " ".join((first, *rest))
     elif rest and first.endswith(_INTRODUCTIONS):
         first = f"{first.removesuffix(' in').removesuffix(':')}: {rest[-1]}"
-    return first[:MAX_HEADLINE]
+    return _PASSWORD.sub(r"\1***@", first[: 2 * MAX_HEADLINE])[:MAX_HEADLINE]
 
 
 def signature(message: str) -> str:
