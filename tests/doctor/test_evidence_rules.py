@@ -149,3 +149,10 @@ def test_outcomes_are_unknown_beside_old_failed_jobs_and_a_high_counter():
     sample = replace(BULL, counts={"active": 1, "failed": 1}, counter=5_000_000)
     samples = queue(sample, history=History(active=[Job("6", drops_failure=True)]))
     assert any("ended is unknown" in note for note in notes(sight(queues=samples)))
+
+
+@pytest.mark.parametrize("workers", [[], [WORKER]])
+def test_active_jobs_without_a_worker_get_a_note(workers):
+    samples = queue(replace(BULL, counts={"active": 1}, active=frozenset({"6"})))
+    text = " ".join(notes(sight(queues=samples, clients=workers)))
+    assert ("no worker of this queue was seen" in text) == (not workers)

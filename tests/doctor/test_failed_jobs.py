@@ -5,6 +5,7 @@ import subprocess
 import uuid
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.doctor import twins
 from sturdis.doctor.twins import Add
@@ -112,7 +113,9 @@ def test_removed_failures_are_read_from_old_events(app, server):
 @pytest.mark.parametrize("library", ["bull"])
 def test_removed_bull_failures_are_observed_or_unknown(app, server):
     run(app, [job("no record", **REMOVED) for _ in range(20)])
-    assert "0 completed and 0 failed" in note_with(examined(server), "ended is unknown")
+    result = examined(server)
+    assert "0 completed and 0 failed" in note_with(result, "ended is unknown")
+    assert replace(result, found=(), unseen=()).counts.endswith("not everything was visible")
     run(app, [job("no record", **REMOVED) | {"every": 50}])
     finding = told(examined(server), "jobs.failing")
     assert "no record" in finding.seen

@@ -28,6 +28,9 @@ RISKS = ids_with(Trait.RISK)
 OTHER = "other"
 """The id of a gap in the examination that has no id of its own."""
 
+OUTCOMES_UNKNOWN = "ended is unknown: failed jobs may not be kept"
+"""Part of the note on queues that keep no outcomes. Healthy ones get it, so it sets no status."""
+
 OTHER_ERRORS = "logs.other"
 """The id under which errors in a log that are not about Redis are listed as unseen."""
 
@@ -167,11 +170,9 @@ class Diagnoses(Struct, frozen=True):
                 return "the log has errors that Sturdis cannot explain"
             if any(name.startswith("logs.") for name in gaps):
                 return "undetermined: the log is empty, or could not be read in full"
-            return (
-                "no problems found, but not everything was visible"
-                if self.unseen
-                else "no problems"
-            )
+            if self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes):
+                return "no problems found, but not everything was visible"
+            return "no problems"
         tally = Counter(diagnosis.severity for diagnosis in self.found)
         parts = (f"{tally[rank]} {rank.value}" for rank in RANKS if tally[rank])
         if len(self.found) == 1:

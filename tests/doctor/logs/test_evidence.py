@@ -123,3 +123,7 @@ def test_n8n_gets_variables_and_no_code():
     (finding,) = found("Problem with execution 8: job stalled more than maxStalledCount. Aborting.")
     assert "QUEUE_WORKER_LOCK_DURATION" in finding.do
     assert "maxStalledCount" not in finding.do
+
+
+def test_listeners_of_awaited_bull_jobs_are_harmless():
+    assert not found(ago(9, "11 global:failed listeners added to [Queue]"))

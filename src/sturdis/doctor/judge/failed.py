@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from sturdis.bullmq.failures import FailureGroup, grouped
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands
+from sturdis.doctor.diagnosis import OUTCOMES_UNKNOWN
 from sturdis.doctor.facts import QueueSamples
 from sturdis.doctor.history import History
 from sturdis.doctor.judge import outcomes
@@ -32,7 +33,7 @@ def notes(
         names = listed([queue.name for queue in others], SHOWN)
         yield f"jobs have also failed in {names}; to see their errors:\n{show}"
     if hidden := [queue for queue in queues if _hides_outcomes(queue)]:
-        yield _unseen(hidden, commands)
+        yield _unseen(hidden)
 
 
 def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
@@ -75,10 +76,10 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
     return has_left and not (jobs or after.counts.get("failed"))
 
 
-def _unseen(queues: Sequence[QueueSamples], commands: Commands) -> str:
+def _unseen(queues: Sequence[QueueSamples]) -> str:
     note = (
-        f"how the jobs of {some(queue.name for queue in queues)} ended is unknown: failed jobs "
-        "may not be kept, as with removeOnFail, and there is no stream of events"
+        f"how the jobs of {some(queue.name for queue in queues)} {OUTCOMES_UNKNOWN}, "
+        "as with removeOnFail, and there is no stream of events"
     )
     if published := [queue.published for queue in queues if queue.published]:
         failed = sum(len(heard.failures) for heard in published)
@@ -87,5 +88,4 @@ def _unseen(queues: Sequence[QueueSamples], commands: Commands) -> str:
             f". In the {lasting(published[0].seconds)} that doctor listened, {completed:,} "
             f"completed and {failed:,} failed"
         )
-    logs = commands.sturdis("doctor", "--logs", "FILE")
-    return f"{note}. Earlier failures may be in the workers' log:\n{logs}"
+    return f"{note}. Earlier failures may be in the logs of workers or producers"

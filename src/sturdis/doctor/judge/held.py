@@ -31,7 +31,7 @@ def diagnose(
     """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
     history = queue.history or History()
     yield from _stalled(queue, activity, commands)
-    yield from _locked(queue, history, activity, commands)
+    yield from list(_locked(queue, history, activity, commands)) or _unattended(queue, activity)
     yield from _postponed(queue, history, activity, commands)
     yield from _future(queue, history, commands)
     yield from _expiring(queue, history, commands)
@@ -59,6 +59,21 @@ def _stalled(
         NOT_NOW if memory.is_full(activity) else do,
         now=True,
     )
+
+
+def _unattended(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on active jobs whose worker is not connected, while their locks still hold."""
+    if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
+        return
+    if activity.workers_of(queue.queue) or activity.nameless_workers:
+        return
+    active = set(queue.before.active or ()) & set(queue.after.active or ())
+    if locked := active - queue.after.unlocked:
+        yield (
+            f"{queue.name}: {jobs_are(len(locked))} active, but no worker of this queue was seen. "
+            "If it was killed, start one. Such jobs stall when their locks expire, and then run "
+            "again or fail, as maxStalledCount says (in n8n they fail)"
+        )
 
 
 def _recovery(
