@@ -65,3 +65,8 @@ def test_fixes_work_on_each_release(tmp_path, row):
         assert run.heal(url, agree=lambda _plan: None).steps == ()
         fill_with_completed_jobs(server)
         assert run.free_memory(url, agree=lambda _plan: None).jobs > 0
+
+
+def test_second_log_is_not_taken_for_a_host():
+    refused = sturdis("doctor", "--logs", __file__, __file__)
+    assert (refused.returncode, "--logs FILE --logs FILE" in refused.stderr) == (2, True)

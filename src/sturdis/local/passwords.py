@@ -101,5 +101,7 @@ def _unusable(path: str, why: str) -> AccessError:
         "access.unreadable",
         f"there is no password in {path!r}",
         why=why,
-        do="write the password alone into a file that only you can read, and name that",
+        do="pipe the password in, or leave out --password-file and set REDISCLI_AUTH"
+        if path == "-"
+        else "write the password alone into a file that only you can read, and name that",
     )
