@@ -67,6 +67,7 @@ def test_fixes_work_on_each_release(tmp_path, row):
         assert run.free_memory(url, agree=lambda _plan: None).jobs > 0
 
 
-def test_second_log_is_not_taken_for_a_host():
-    refused = sturdis("doctor", "--logs", __file__, __file__)
+def test_second_log_is_not_taken_for_a_host(tmp_path):
+    (tmp_path / "b.log").touch()
+    refused = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
     assert (refused.returncode, "--logs FILE --logs FILE" in refused.stderr) == (2, True)

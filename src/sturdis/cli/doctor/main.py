@@ -121,7 +121,7 @@ def command(
     """
     nodes = (node_is_off, node_returned)
     options = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
-    options.refuse_both(html=html is not None)
+    options.refuse_both(html=html is not None, target=target)
     spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
     request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
     if node_is_off is not None:
@@ -212,12 +212,14 @@ class DoctorOptions:
     copies: Path | None = None
     logs: tuple[str, ...] = ()
 
-    def refuse_both(self, *, html: bool = False) -> None:
+    def refuse_both(self, *, html: bool = False, target: str | None = None) -> None:
         """Refuse options that do not go together.
 
         Raises:
             UsageError: `usage`.
         """
+        if self.logs:
+            doctor_logs.refuse_file_as_target(target)
         given = {
             "--node-is-off": self.node_is_off is not None,
             "--node-returned": self.node_returned is not None,
@@ -246,8 +248,6 @@ class DoctorOptions:
             UsageError: `usage`: a target is named too, the folder is missing, or a log was given
                 as the target.
         """
-        if self.logs:
-            doctor_logs.refuse_file_as_target(target)
         if self.data is None:
             return None
         if target is not None or where.context is not None:
