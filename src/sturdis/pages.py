@@ -61,7 +61,10 @@ def scaled(share: float, start: float, end: float) -> float:
 
 
 def curve(kind: str, steps: Sequence[Step], floor: float | None = None) -> Iterator[str]:
-    """Yield a stepped line that breaks at unknown values; with `floor`, also the area above it."""
+    """Yield SVG elements of CSS class `kind` for a stepped line that breaks at unknown values.
+
+    With `floor`, a y coordinate, also yield the area between the line and that baseline.
+    """
     for is_known, group in groupby(steps, key=lambda step: step[2] is not None):
         if not is_known:
             continue

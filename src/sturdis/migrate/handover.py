@@ -229,7 +229,8 @@ class Handover:
     def _await_data(self, side: Side) -> None:
         """Return when the follower has received all data.
 
-        If it does not, it stops trying: each attempt may make the leader fork.
+        On a MigrateError, stop the follower's replication and re-raise. Otherwise it would keep
+        asking for full syncs, and each may make the leader fork.
         """
         follower, leader = self._both(side)
         try:

@@ -29,9 +29,10 @@ from sturdis.errors import MigrateError
 from sturdis.invocation import sturdis
 
 AT_OLD, AT_NEW = "typed at the old server itself", "typed at the new server itself"
-"""Placeholders in advice for where to type a command. In a cluster they become pod commands.
+"""Phrases in error advice that say on which server to run a Redis command.
 
-There the old address may already lead to the new server, which has the only copy of new writes.
+On Kubernetes, `migrate/cluster.py` replaces them with a command that reaches that server's pod.
+The old address is unsafe there: it may lead to the new server, with the only copy of new writes.
 """
 
 

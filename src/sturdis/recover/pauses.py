@@ -13,16 +13,20 @@ from sturdis.redis.masters import Masters
 PAUSE_REASON = f"{pausing.BY_RESTORE}a backup; some jobs may have run already"
 
 PAUSE_WITH_LIST = pausing.KEEPS_WAITING - 1
-"""The version to pause as when the real one is unknown: it uses the `paused` list.
+"""The BullMQ major release (5) whose way of pausing is used if a queue's release is unknown.
 
-BullMQ 6 also resumes jobs from that list, while earlier versions would overwrite jobs in `wait`.
+It moves waiting jobs to the `paused` list, from which BullMQ 6 can resume too. Leaving them in
+`wait`, as BullMQ 6 does, is unsafe: an earlier release could overwrite that list when it resumes.
 """
 
 
 def plan(
     masters: Masters, outcome: Outcome, options: Options, *, has_priorities: bool = False
 ) -> None:
-    """Set `pause_as` if a queue is to be paused.
+    """Decide whether and how to pause a restored queue, without changing the server.
+
+    `options.pause` decides; if it is None, the queue is paused if some job may already have run.
+    `outcome.pause_as` is then set to the BullMQ major release whose way of pausing is to be used.
 
     Raises:
         UsageError: `usage`: its waiting jobs have priorities, and its release is not known.

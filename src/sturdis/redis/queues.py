@@ -161,7 +161,8 @@ def look(
         link: The connection.
         names: Possible queues.
         late_ms: How long a delayed job must be overdue to count as due.
-        jobs: Known ids of jobs; otherwise the first entry of each state shows whether it has jobs.
+        jobs: Known job ids, by queue. A name with no other sign of being a queue is kept if one of
+            these ids, or the first id in one of its states, has a job's hash.
     """
     parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
     try:

@@ -28,7 +28,7 @@ TAIL_BLOCKS = 3
 """Blocks at the end of each log that are searched for signs of recovery."""
 
 NEARBY = 80
-"""Bytes around a message that are searched for `Kind.unless`."""
+"""Bytes on each side of a match to search for `Kind.unless`, a pattern that rules the match out."""
 
 _UNKNOWN_BY_STEM = {
     text.stems(word).strip(): label for word, label in owners.UNKNOWN_ERRORS.items()
@@ -73,7 +73,10 @@ class Scan:
 
     logs: list[Log] = field(default_factory=list)
     certain: dict[str, Tally] = field(default_factory=dict)
-    """Errors of the table that are certainly about Redis or BullMQ, by the id of their kind."""
+    """Known errors that are certainly about Redis or BullMQ, by the id of their kind.
+
+    The known kinds are listed in "the table": the TOML files in `doctor/logs/table/`.
+    """
     unowned: dict[str, Tally] = field(default_factory=dict)
     """Network errors that name no service, by the id of their kind."""
     unknown: dict[str, Tally] = field(default_factory=dict)
@@ -323,7 +326,11 @@ class _Scanner:
         count(unknown, gist if gist in unknown or len(unknown) < MAX_UNKNOWN else "", line)
 
     def result(self) -> Scan:
-        """Return the tallies, keeping only the most certain one for each error."""
+        """Return the scan, without tallies that repeat a kind of error on weaker evidence.
+
+        Errors known to be about Redis displace those that name no service. Within either group,
+        full messages displace bare error codes.
+        """
         result, codes = self._result, self._codes
         result.certain |= _without(codes.certain, result.certain)
         result.unowned |= _without(codes.unowned, result.unowned)

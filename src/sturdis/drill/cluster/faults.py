@@ -259,7 +259,11 @@ class MemoryFilled(ClusterFault):
         return ()
 
     def figures(self) -> Figures:
-        """Return the counts, and how often the server's container was restarted."""
+        """Return `FullMemory.figures()`, plus `unmet` and `restarts`.
+
+        `unmet` counts the rounds in which lowering `maxmemory` caused no OOM error in time, and
+        `restarts` the restarts of the server's container since `prepare`.
+        """
         restarts = self._restart_count() - self._restarts
         return {**self._memory.figures(), "unmet": self.counts["unmet"], "restarts": restarts}
 

@@ -283,7 +283,11 @@ class _Run:
             self._notify(OfMember(member.name, notice))
 
     def _poll(self) -> None:
-        """Follow a failover, call an election where none is safe, and retry failed members."""
+        """Publish the new master after a failover, and retry failed members.
+
+        If the master is lost and the sentinels cannot replace it safely or in time, request an
+        election: all members are stopped, and Sturdis chooses the master itself.
+        """
         monitor = self._monitor
         monitor.allow_promotion()
         seconds = monitor.follow_failover()
