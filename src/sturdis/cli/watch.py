@@ -59,7 +59,7 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
     "--notify",
     multiple=True,
     metavar="URL",
-    help=f"Send messages here; or @FILE (default: ${NOTIFY_VARIABLE}).",
+    help=f"Slack or another URL; or @FILE (default: ${NOTIFY_VARIABLE}).",
 )
 @click.option(
     "--heartbeat",

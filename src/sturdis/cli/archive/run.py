@@ -97,7 +97,7 @@ NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
 @json_option
 @click.pass_obj
 def run_command(output: Output, /, source: Source, *, exports: bool, **options: Any) -> None:
-    """Back up every write of a server, until Ctrl-C.
+    """Back up a server continuously, until Ctrl-C.
 
     It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
     needs +psync +replconf +ping +info, and for proofs +@read +@transaction +select +time ~*.

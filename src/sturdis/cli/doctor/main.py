@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     "--copies",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     metavar="DIR",
-    help="Compare kept copies with the master.",
+    help="Remove kept copies that the master covers.",
 )
 @cluster_options
 @click.option(

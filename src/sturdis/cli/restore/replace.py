@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 option = click.option(
     "--replace",
     is_flag=True,
-    help="Replace all data of a running server that is archived in STORE; implied by --context.",
+    help="Replace all data of a running server that is archived in STORE. --context implies it, "
+    "unless you name queues.",
 )
 
 
