@@ -345,6 +345,32 @@ def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     assert ("remove deduplication" in told.do) == is_cause
 
 
+@pytest.mark.parametrize(
+    ("jobs", "expected"),
+    [
+        (("repeat:tick:2",), {"schedulers.dead"}),
+        (("repeat:tick:2", "7"), {"schedulers.dead", "jobs.orphaned"}),
+        (("repeat:other:2",), {"jobs.orphaned"}),
+    ],
+)
+def test_scheduler_with_an_unlisted_job_needs_an_upsert(jobs, expected):
+    stopped = Problem(Kind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10 s)",))
+    check = KeyCheck([Problem(Kind.JOB_LOST, MAILS, len(jobs), jobs), stopped])
+    findings = found(sight(queues=queue(CALM), clients=[BUSY], check=check))
+    by_id = {finding.id: finding for finding in findings}
+    assert by_id.keys() == expected
+    if dead := by_id.get("schedulers.dead"):
+        assert "upsert the scheduler again" in dead.do
+        assert ("--lost-jobs drop" in dead.do) == (len(jobs) == 1)
+
+
+@pytest.mark.parametrize(("port", "is_suspect"), [(7001, True), (0, False)])
+def test_missing_workers_may_be_on_a_replica(port, is_suspect):
+    replica = {"connected_slaves": "1", "slave0": f"ip=10.0.0.9,port={port},state=online"}
+    finding = only(sight(queues=queue(IDLE), after=replica))
+    assert (f"a replica (10.0.0.9:{port})" in finding.why) == is_suspect
+
+
 def test_a_stray_job_may_come_from_a_retry():
     check = KeyCheck([Problem(Kind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
     assert "retried or stalled" in only(sight(queues=queue(CALM), clients=[BUSY], check=check)).why
@@ -383,3 +409,14 @@ def test_bull_worker_may_be_named_on_another_connection(address, names):
 def test_named_bull_connection_counts_as_a_worker_at_full_memory():
     full = healthy.INFO | {"used_memory": "2000000", "maxmemory": "1000000"}
     assert "workers.refused" in ids(sight(queues=queue(OF_BULL), clients=[PRODUCER], after=full))
+
+
+@pytest.mark.parametrize("kind", [Kind.SCHEDULER_SIMILAR, Kind.SCHEDULER_DUPLICATE])
+@pytest.mark.parametrize("is_bullmq", [True, False])
+def test_bull_is_offered_only_its_own_way_to_remove_a_repeatable(kind, is_bullmq):
+    check = KeyCheck([Problem(kind, MAILS, 2, ("a", "b"))])
+    mails = queue(replace(CALM, has_settings=is_bullmq))
+    activity = sight(queues=mails, clients=[BUSY], check=check)
+    text = str(notes(activity)) + " ".join(finding.do for finding in found(activity))
+    assert "removeRepeatableByKey" in text
+    assert ("removeJobScheduler" in text) == is_bullmq

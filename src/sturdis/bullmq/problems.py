@@ -125,9 +125,11 @@ _IF_NOT_YOURS = (
     "",
     "only if no other program wrote them, repair this queue with --unproven-keys drop",
 )
+OR_IN_BULLMQ = " or, in BullMQ, removeJobScheduler(id)"
+"""The part of a cure that does not apply to a queue of Bull."""
 _REMOVE_SCHEDULER = (
     "",
-    "remove the unwanted ones with queue.removeJobScheduler(id) or removeRepeatableByKey(key)",
+    f"remove the unwanted ones with queue.removeRepeatableByKey(key){OR_IN_BULLMQ}",
 )
 
 DESCRIPTIONS: Mapping[Kind, Description] = {

@@ -23,6 +23,7 @@ class Symptom(Enum):
     STALLS = "active jobs lose their lock"
     EXTRA_RUN = "a scheduler has a delayed job too many"
     DEAD_SCHEDULER = "a scheduler has no next job"
+    UNLISTED_NEXT_JOB = "a scheduler's unfinished job is in no state"
     PARENT_NOT_FAILED = "a parent waits for a failed child with failParentOnFailure"
     PARENT_NOT_RELEASED = "a parent waits for a stalled child with removeDependencyOnFailure"
     UNLISTED = "finished jobs are in no state"
@@ -105,6 +106,8 @@ OF_BULLMQ = _table(
      "adding a repeatable again may delete its next job"),
     (Symptom.DEAD_SCHEDULER, SCHEDULERS, (5, 58, 8), "bullmq#3446",
      "an upsert adds no job if an active or finished one has the id of the next"),
+    (Symptom.UNLISTED_NEXT_JOB, SCHEDULERS, (5, 53, 1), "bullmq#3272",
+     "an upsert unlists the next job but keeps its hash, which can stop the scheduler"),
     (Symptom.PARENT_NOT_FAILED, (5, 0, 0), (5, 42, 0), "bullmq#3098",
      "failParentOnFailure misses a parent that is not yet in waiting-children"),
     (Symptom.PARENT_NOT_RELEASED, (4, 4, 0), (5, 12, 6), "bullmq#2708",

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from statistics import median
 
+from sturdis import replies
 from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
@@ -151,6 +152,16 @@ def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
     checked = queue.history.checked
     has_checked = checked is not None and checked < seconds - 1
     return seconds if seconds >= POLL_SECONDS and not has_checked else None
+
+
+def replica_addresses(activity: ServerActivity) -> list[str]:
+    """Return `host:port` of each connected replica. Archivers, which have port 0, are left out."""
+    addresses = []
+    for number in range(activity.number("connected_slaves")):
+        replica = replies.parts(activity.after.get(f"slave{number}", ""))
+        if "ip" in replica and replica.get("port", "0") != "0":
+            addresses.append(f"{replica['ip']}:{replica['port']}")
+    return addresses
 
 
 def former_master(queue: QueueSamples, activity: ServerActivity) -> str:

@@ -1,10 +1,11 @@
 """Turns what `queues check` found on a sample of the keys into diagnoses and notes."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.bullmq.problems import FINDING_IDS, Kind, Problem
+from sturdis.bullmq import releases
+from sturdis.bullmq.problems import FINDING_IDS, OR_IN_BULLMQ, Kind, Problem
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
@@ -70,8 +71,10 @@ def with_causes(
 ) -> Diagnosis | str:
     """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
     finding = report(problem, commands)
+    inapplicable = OR_IN_BULLMQ if queue.after.is_of_bull else ""
     if isinstance(finding, str):
-        return finding
+        return finding.replace(inapplicable, "")
+    finding = replace(finding, do=finding.do.replace(inapplicable, ""))
     is_of_schedulers = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
     if is_of_schedulers and problem.count == len(problem.examples):  # a sample of them may vary
         finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
@@ -104,6 +107,46 @@ def with_causes(
     # This step comes first because Bull would drop the repaired jobs again.
     first = in_code("remove bounceBack from the limiter if it is set; then:\n") if bounces else ""
     return replace(finding, why=why, do=first + finding.do)
+
+
+def blocked_schedulers(
+    problems: Sequence[Problem], queue: QueueSamples, commands: Commands
+) -> tuple[list[Diagnosis], list[Problem]]:
+    """Diagnose schedulers that have stopped while an unfinished job of theirs is in no state.
+
+    Returns the diagnoses, and the problems that these do not explain in full.
+    """
+    by_kind = {problem.kind: problem for problem in problems}
+    lost, stopped = by_kind.get(Kind.JOB_LOST), by_kind.get(Kind.SCHEDULER_STOPPED)
+    if lost is None or stopped is None:
+        return [], list(problems)
+    jobs, names = [], set()
+    for job in filter(is_scheduled, lost.examples):
+        owner = job.partition(":")[2].rpartition(":")[0]  # repeat:SCHEDULER:TIME
+        labels = f"{owner} (", f"{owner}: "
+        if matches := [name for name in stopped.examples if name.startswith(labels)]:
+            jobs.append(job)
+            names.update(matches)
+    if not jobs:
+        return [], list(problems)
+    others = list(problems)
+    if len(names) == stopped.count:
+        others.remove(stopped)
+    do = "first do as jobs.orphaned says"
+    if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
+        others.remove(lost)
+        drop = queue_task(commands, "repair", queue.queue, "--lost-jobs", "drop")
+        do = f"{drop}    frees the job's id"
+    do += "\nthen upsert the scheduler again, as by restarting one instance of the application"
+    why = "A scheduler adds no job whose id is taken. Running that job does not restart it."
+    release = queue.after.release if queue.after.major else ""
+    for defect in releases.with_symptom(release, releases.Symptom.UNLISTED_NEXT_JOB):
+        why += f" BullMQ {release} has a defect: {defect.what} ({defect.reference})."
+        do += "\n" + in_code(f"upgrade BullMQ to {defect.better} or newer, or it may happen again")
+    evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
+    evidence += f"; unfinished and in no state: {listed(jobs, SHOWN)}"
+    name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
+    return [Diagnosis(name, severity, what, evidence, why, do, kind=stopped.kind.value)], others
 
 
 def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:

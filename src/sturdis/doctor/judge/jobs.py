@@ -173,7 +173,8 @@ def _of_queue(
     yield from outcomes.diagnose(queue, activity, commands)
     yield from misuse.diagnose(queue, activity)
     yield from connections.uneven_workers(queue, activity)
-    checked: list[Diagnosis | str] = []
+    blocked, problems = integrity.blocked_schedulers(problems, queue, commands)
+    checked: list[Diagnosis | str] = [*blocked]
     for problem in problems:
         if problem.kind is Kind.JOB_GROUPED and sees_workers:
             idle = list(integrity.idle_groups(problem, queue, activity, commands))

@@ -407,6 +407,9 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     if replica := connections.former_master(queue, activity):
         causes.insert(0, f"they are still on the former master, which answers READONLY: {replica}")
         start = f"restart the workers, or start them\n{library.follow_failovers()}"
+    elif replicas := ", ".join(connections.replica_addresses(activity)):
+        causes.insert(1, f"they are connected to a replica ({replicas}), which gives out no jobs")
+        start += "\nmake sure that the workers' address leads only to the master, never a replica"
     if queue.queue in activity.only_named:
         causes.append("queue.process() was not called, or has a connection with lazyConnect")
         start = "start its workers: they must call queue.process(), without lazyConnect"
