@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.plain_client import PlainClient
@@ -33,3 +35,25 @@ def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, t
     assert verified.status == 0, verified.not_passed
     assert verified.verdict("settings.lasting") == verified.verdict("metrics") == "pass"
     assert "profile: full" in verified.checks["server.defects"]["do"]
+
+
+@pytest.mark.usefixtures("machine")  # whose namespaces select only two of the four nodes
+def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, namespace, tmp_path):
+    applying = Applying(cluster, namespace, tmp_path)
+    deployed = Deployed(cluster, namespace, applying.spec(profile="plain"))
+    applying.apply()
+    applying.spec(profile="plain", pod={"lostNodeSeconds": 5}, proxy={"everyNode": True})
+    blocked = applying.run("--yes", wait="6")
+    assert blocked.returncode
+    for words in (" s    daemonset/", "after 6 s", "no node can take", "remove proxy.everyNode"):
+        assert words in blocked.stderr
+
+    verified = deployed.verify("--read-only")
+    assert verified.verdict("cluster.service") == "pass"
+    assert "after 300 s; the spec says 5 s" in verified.checks["cluster.lost_node"]["seen"]
+    for verb in ("doctor", "restore"):
+        advised = deployed.sturdis(verb)
+        assert "profile: full and archive.store" in advised.stdout + advised.stderr
+
+    applying.spec(profile="plain")
+    assert changed(applying.apply())["daemonset/redis-proxy"] == "remove"

@@ -51,6 +51,9 @@ def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     [
         ("topology: sentinel", "topology"),
         ("archive: {store: 's3://jobs/a'}", "archive.store"),
+        ("archive: {maxLoss: 10s}", "archive.maxLoss"),
+        ("proxy: {sameNode: true}", "proxy.sameNode"),
+        ("proxy: {everyNode: true, replicas: 3}", "proxy.replicas"),
         ("monitoring: {queues: [mails]}", "monitoring.queues"),
         ("monitoring: {thresholds: {waitingJobs: 5}}", "monitoring.thresholds.waitingJobs"),
         ("monitoring: {board: {image: 'board:1'}}", "monitoring.board.image"),
@@ -69,6 +72,15 @@ def test_a_key_that_needs_more_names_the_profile(line, key):
 def test_the_output_of_spec_show_is_the_same_spec(text):
     shown = read(show.annotated(read(text)))
     assert shown.deployment("prod").spec == read(text).deployment("prod").spec
+
+
+@pytest.mark.pure
+def test_only_plain_rejects_proxy_keys_without_effect():
+    text = "proxy: {everyNode: true, image: null, sameNode: true}\narchive: {maxLoss: 10s}"
+    assert read(text).base.spec.proxy.every_node
+    with pytest.raises(SpecError) as refusal:
+        read(f"profile: plain\n{text}")
+    assert "line 2: proxy.everyNode: with proxy.image: null" in refusal.value.why
 
 
 class Container:

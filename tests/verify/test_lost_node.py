@@ -3,14 +3,18 @@
 import pytest
 
 from sturdis.facts import NotVisible, Unseen
+from sturdis.render.workload import placement
 from sturdis.report import Verdict
 from sturdis.spec import Pod, Spec
+from sturdis.spec.proxy import Proxy
 from sturdis.verify import checks
-from tests.support.in_cluster import CLAIM_SEEN, changed, put, seen
+from tests.support.in_cluster import CLAIM_SEEN, POD_SEEN, changed, put, seen
 
 pytestmark = pytest.mark.pure
 
 SPEC = Spec(pod=Pod(lost_node_seconds=5))
+PROXIED = Spec(pod=SPEC.pod, proxy=Proxy(every_node=True))
+APPLIED = placement(SPEC.pod, lost_node_seconds=5)["tolerations"]
 BOTH = "delete-both-statefulset-and-deployment-pod"
 
 
@@ -18,10 +22,11 @@ def setting(value):
     return {"metadata": {"namespace": "storage"}, "value": value}
 
 
-def judged(policy, driver="driver.longhorn.io", spec=SPEC):
+def judged(policy, driver="driver.longhorn.io", spec=SPEC, tolerations=APPLIED):
+    pod = changed(POD_SEEN, put("spec", "tolerations", value=tolerations))
     annotations = {"volume.kubernetes.io/storage-provisioner": driver}
     claim = changed(CLAIM_SEEN, put("metadata", "annotations", value=annotations))
-    findings = checks.check(spec, seen(node_down_policy=policy, claim=claim)).findings
+    findings = checks.check(spec, seen(node_down_policy=policy, claim=claim, pod=pod)).findings
     return next((finding for finding in findings if finding.check == "cluster.lost_node"), None)
 
 
@@ -56,3 +61,15 @@ def test_policy_does_not_apply_to_other_drivers():
 
 def test_is_not_listed_unless_the_spec_asks_for_it():
     assert judged(setting("do-nothing"), spec=Spec()) is None
+
+
+@pytest.mark.parametrize(("more", "words"), [({"tolerationSeconds": 300}, "300 s"), ({}, "never")])
+def test_judges_the_tolerations_of_the_live_pod(more, words):
+    toleration = {"operator": "Exists", "effect": "NoExecute"} | more
+    finding = judged(setting(BOTH), tolerations=[toleration])
+    assert finding.verdict is Verdict.FAIL
+    assert words in finding.seen
+
+
+def test_clients_need_a_timeout_until_the_proxy_is_in_use():
+    assert "socketTimeout" in judged(setting(BOTH), spec=PROXIED).seen

@@ -3,11 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from sturdis.manifests import SERVICE
+from sturdis.render.metadata import proxy_selector
 from sturdis.render.objects import deployment
 from sturdis.report import Verdict
 from sturdis.spec import Spec
 from tests.support.healthy_facts import finding
-from tests.support.in_cluster import POD_SEEN, seen
+from tests.support.in_cluster import POD_SEEN, put, seen, with_live
 
 pytestmark = pytest.mark.pure
 
@@ -29,3 +31,8 @@ def test_settings_last_only_if_the_pod_has_the_rendered_arguments(check):
 
 def test_does_not_claim_that_a_guard_checked_the_volume():
     assert verdict("persistence.loaded", PLAIN_POD) is Verdict.NOT_APPLICABLE
+
+
+def test_a_service_that_still_leads_to_a_removed_proxy_is_unknown():
+    facts = with_live(SERVICE, put("spec", "selector", value=proxy_selector(SPEC)))
+    assert finding(facts, "cluster.service", SPEC).verdict is Verdict.UNKNOWN

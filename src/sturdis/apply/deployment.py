@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from sturdis import liveness, servers
@@ -13,6 +13,7 @@ from sturdis.apply.facts import Facts, Persistence
 from sturdis.apply.hand_over import Group
 from sturdis.apply.passwords import NewSecret
 from sturdis.apply.plan import Action, Step
+from sturdis.apply.proxy import proxy_troubles
 from sturdis.apply.takeover import OURS, SETTING
 from sturdis.errors import ClusterError
 from sturdis.facts import Login, Unseen
@@ -20,7 +21,7 @@ from sturdis.kubernetes import errors, logins, owners, streams
 from sturdis.kubernetes.api import Cluster, is_gone
 from sturdis.kubernetes.pod import nodes_of_servers
 from sturdis.kubernetes.progress import REVISION as REVISION_LABEL
-from sturdis.kubernetes.progress import is_observed
+from sturdis.kubernetes.progress import Progress, TroubleTimer, is_observed
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.troubles import DeploymentState
 from sturdis.kubernetes.watch import DeploymentWatch
@@ -142,10 +143,21 @@ ANYWHERE = "default"
 class Deployment:
     """A deployment, and the cluster it is applied to."""
 
-    def __init__(self, cluster: Cluster, spec: Spec, secret: NewSecret | None = None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        secret: NewSecret | None = None,
+        *,
+        proxy_seconds: float | None = None,
+        waiting: Callable[[Progress], None] = lambda _progress: None,
+    ) -> None:
         self.cluster = cluster
         self.spec = spec
         self._secret = secret
+        self._proxy_seconds = proxy_seconds
+        """Longest wait for the proxy. None or 0: the default, since later steps need the proxy."""
+        self._waiting = waiting
         self._group = Group(cluster, spec)
         secrets = [secret.manifest(spec)] if secret else []
         rendered = list(objects.deployment(spec).values())
@@ -382,19 +394,27 @@ class Deployment:
         if ref == Ref(DEPLOYMENT, pod_scripts.archive_name(self.spec), self.spec.namespace):
             archiver_state.wait_for_image(self.cluster, self.spec)
             return
-        seconds = AVAILABLE_SECONDS
-        if ref.kind == STATEFUL_SET:
-            seconds += liveness.start_budget(specs.maxmemory(self.spec))
+        is_proxy = ref.kind != STATEFUL_SET
+        if is_proxy:
+            seconds = self._proxy_seconds or AVAILABLE_SECONDS
+        else:
+            seconds = AVAILABLE_SECONDS + liveness.start_budget(specs.maxmemory(self.spec))
         # Polled, since roles written for earlier releases may not watch Deployments.
-        deadline, pause = time.monotonic() + seconds, threading.Event()
-        while lacking := _lacking(self.cluster.get(ref), on_every_node=on_every_node):
-            if time.monotonic() > deadline:
-                raise ClusterError(
+        start, pause, timer = time.monotonic(), threading.Event(), TroubleTimer()
+        while True:
+            live = self.cluster.get(ref)
+            lacking = _lacking(live, on_every_node=on_every_node)
+            if not lacking:
+                return
+            problems = proxy_troubles(self.cluster, self.spec, live) if is_proxy else ()
+            elapsed, stage = time.monotonic() - start, f"{ref} {lacking}"
+            if elapsed > seconds:
+                raise Progress(elapsed, "no cause was seen", problems).overdue(
                     "cluster.not_serving",
-                    f"{ref} {lacking} after {seconds:.0f} s",
-                    why="its pods are not scheduled, cannot pull their image, or do not start",
-                    do=f"{self.cluster.commands.kubectl('get', 'pods,events')}    says which",
+                    f"{stage} after {seconds:g} s",
+                    self.cluster.commands.kubectl("get", "pods,events"),
                 )
+            self._waiting(Progress(elapsed, stage, timer.lasting(problems, elapsed)))
             pause.wait(SLICE_SECONDS)
 
     def merge(self, ref: Ref, changes: Manifest) -> None:

@@ -75,7 +75,7 @@ def apply(
     request = target or ClusterRequest()
     with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
         wanted, secret = passwords.close(cluster, resolved)
-        live = Deployment(cluster, wanted, secret)
+        live = Deployment(cluster, wanted, secret, proxy_seconds=seconds, waiting=waiting)
         planned = _plan(live, adopt=adopt, waits=seconds != 0)
         if not agree(planned):
             return Applied(planned, done=False, serves=False, seconds=0.0)

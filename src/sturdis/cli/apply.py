@@ -51,7 +51,8 @@ COLOURS = {"create": "green"} | dict.fromkeys(
     "seconds",
     type=Seconds(min=0),
     metavar="SECONDS",
-    help="Timeout for readiness; 0 does not wait (default: the startup budget plus 120s).",
+    help="Timeout for readiness; 0 does not wait (default: the startup budget plus 120s). "
+    "A new proxy is always awaited before clients are sent to it: this long, or else 180s.",
 )
 @json_option
 @click.pass_obj
@@ -80,9 +81,14 @@ def command(
     target = ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment))
     progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes, prepare), WaitingLine(output)
     act = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
+
+    def done(step: "Step") -> None:
+        line.end()
+        progress.done(step)
+
     try:
         applied = (run.prepare if prepare else act)(
-            target, written, agree=progress.agree, done=progress.done
+            target, written, agree=progress.agree, done=done
         )
     except KeyboardInterrupt:
         line.end()

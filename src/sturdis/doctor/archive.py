@@ -24,6 +24,7 @@ from sturdis.redis import client
 from sturdis.redis.client import Link
 from sturdis.report import Severity
 from sturdis.spec import Spec
+from sturdis.spec.rules import archive_advice
 
 if TYPE_CHECKING:
     from sturdis.kubernetes.api import Cluster
@@ -56,7 +57,7 @@ def with_deployed_archive(
     from sturdis.kubernetes.troubles import container_statuses
 
     if not spec.archive.store:
-        start = f"set archive.store in the spec, then {cluster.commands.sturdis('apply')}"
+        start = f"{archive_advice(spec)}, then {cluster.commands.sturdis('apply')}"
         return _with_notes(found, f"{NO_BACKUP}; to start one, {start}")
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # that is the finding `pod.archiver`

@@ -302,9 +302,13 @@ def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
     return {key: value for key, value in fields.items() if value}
 
 
+UNREACHABLE = "node.kubernetes.io/unreachable"
+"""The taint of a node that has stopped reporting."""
+
+
 def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
     if seconds is not None:
-        for taint in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"):
+        for taint in ("node.kubernetes.io/not-ready", UNREACHABLE):
             yield Toleration(taint, "Exists", effect="NoExecute", toleration_seconds=seconds)
 
 

@@ -16,6 +16,7 @@ from sturdis.manifests import DEPLOYMENT, POD, STATEFUL_SET, Manifest, Ref
 from sturdis.render import pod_scripts, task_pod
 from sturdis.render.task_pod import Archived
 from sturdis.spec import Spec
+from sturdis.spec.rules import archive_advice
 
 START_SECONDS = 300.0
 """Longest wait for the pod: a new node may have to start, and pull both images."""
@@ -174,6 +175,6 @@ def _not_archived(cluster: Cluster, spec: Spec, why: str) -> ArchiveError:
         "archive.none",
         f"no archived deployment is in namespace {spec.namespace} of {cluster.name}",
         why=why,
-        do="name its namespace with -n NAMESPACE; or set archive.store in the spec, and "
+        do=f"name its namespace with -n NAMESPACE; or {archive_advice(spec)}, and "
         f"{cluster.commands.sturdis('apply')}",
     )

@@ -527,8 +527,9 @@ class Spec(Section, frozen=True):
         Literal["full", "plain"],
         Meta(
             description="How much is rendered. plain: one server with its exporter and three "
-            "alerts, without any script. full: also a start script that checks the data, all "
-            "alerts and a dashboard. Default full (docs/kubernetes.md)."
+            "alerts, and no start script; a password adds a few lines of shell. full: also a "
+            "start script that checks the data, all alerts and a dashboard. Default full "
+            "(docs/kubernetes.md)."
         ),
     ] = "full"
 

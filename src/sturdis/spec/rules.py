@@ -22,6 +22,7 @@ from sturdis.spec import (
     millicores,
     storage_size,
 )
+from sturdis.spec.proxy import Proxy
 from sturdis.spec.yaml_lines import Path
 
 SMALLEST_LIMIT = 32 << 20
@@ -159,9 +160,13 @@ def _profile(spec: Spec) -> Iterator[Broken]:
         return
     monitoring = spec.monitoring
     counting = "the script that counts jobs"
+    sentinel_proxy = "the proxy of topology: sentinel"
     for path, is_set, needed in (
         (("topology",), spec.topology != "single", "the scripts that find the master"),
         (("archive", "store"), spec.archive.store, "the script that restores an empty volume"),
+        (("archive", "maxLoss"), spec.archive.max_loss, "the archiver"),
+        (("proxy", "replicas"), spec.proxy.replicas != Proxy().replicas, sentinel_proxy),
+        (("proxy", "sameNode"), spec.proxy.same_node, sentinel_proxy),
         (("monitoring", "queues"), monitoring.queues, counting),
         (
             ("monitoring", "thresholds", "waitingJobs"),
@@ -172,12 +177,21 @@ def _profile(spec: Spec) -> Iterator[Broken]:
     ):
         if is_set:
             yield beyond_plain(path, needed)
+    if spec.proxy.every_node and spec.proxy.image is None:
+        what = "with proxy.image: null there is no proxy; remove one of the two keys"
+        yield Broken(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
 
 
 def beyond_plain(path: Path, needed: str) -> Broken:
     """Return the problem of a key that needs something which the plain profile does not render."""
     what = f"profile: plain lacks {needed}; remove this key, or use profile: full"
     return Broken(path, what, (("profile",),))
+
+
+def archive_advice(spec: Spec) -> str:
+    """Return the change to the spec that gives a deployment an archive."""
+    keys = "profile: full and archive.store" if spec.profile == "plain" else "archive.store"
+    return f"set {keys} in the spec"
 
 
 def _images(spec: Spec) -> Iterator[Broken]:

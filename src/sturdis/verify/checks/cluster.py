@@ -300,7 +300,11 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     ref, apply = Ref(SERVICE, spec.name, spec.namespace), cluster.commands.sturdis("apply")
     service = known_object(cluster.live.get(ref), ref, apply)
     wanted = objects.served_port(spec, service)
-    is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT
+    # Until a change of proxy.everyNode is fully applied, the Service keeps its former route.
+    is_direct = not metadata.is_replicated(spec) and selects(service, cluster.pod)
+    is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT and not is_direct
+    if not is_proxied and service["spec"].get("selector") == metadata.proxy_selector(spec):
+        return unknown(f"service {spec.name} leads to a proxy that the spec does not have", apply)
     proxy = workload_ref(spec)
     backend = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
     if problem := _misrouting(service, backend["spec"].get("template", backend), wanted):
@@ -313,7 +317,9 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
         return _proxy(spec, backend, cluster.commands.kubectl("describe", str(proxy)))
     name = cluster.pod["metadata"]["name"]
     evidence = f"service {spec.name} leads to port {wanted} of {name}"
-    if metadata.has_proxy(spec):
+    if metadata.has_proxy(spec) and is_direct:
+        evidence += ", not yet through the spec's proxy"
+    elif metadata.has_proxy(spec):
         return warned(f"{evidence}, and not to the master: clients must speak Sentinel", apply)
     return passed(evidence)
 

@@ -4,7 +4,8 @@ import json
 
 from sturdis.facts import ClusterFacts, NotVisible, ServerFacts
 from sturdis.kubernetes import longhorn
-from sturdis.render import network
+from sturdis.manifests import SERVICE, Manifest, Ref, selects
+from sturdis.render import metadata, network, workload
 from sturdis.report import Severity
 from sturdis.spec import Spec
 from sturdis.verify.checks.check import Check, Judgement, failed, in_cluster, known, passed, unknown
@@ -14,7 +15,11 @@ BY_HAND = "docs/failures.md#node-failure says how to move the pod by hand"
 
 def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    evicted = f"the pod is evicted from a lost node after {spec.pod.lost_node_seconds} s"
+    seconds, limit = _eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
+    evicted = f"the pod is evicted from a lost node after {seconds} s"
+    if seconds is None or seconds > limit:
+        live = "the pod is never evicted from a lost node" if seconds is None else evicted
+        return failed(f"{live}; the spec says {limit} s", cluster.commands.sturdis("apply"))
     if reason := _why_not_longhorn(cluster):
         return unknown(f"{evicted}; whether anything moves it then is not known: {reason}", BY_HAND)
     show = cluster.commands.kubectl(
@@ -24,7 +29,7 @@ def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     policy = setting.get("value") or longhorn.NOTHING
     evidence = f"Longhorn's {longhorn.POLICY} is {policy}"
     if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
-        notes = (f"{evicted}, and {evidence}", network.lost_node_notice(spec))
+        notes = (f"{evicted}, and {evidence}", _client_notice(spec, cluster))
         return passed("; ".join(filter(None, notes)))
     # Keep the policy's effect on Deployments: other workloads may rely on it.
     wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
@@ -37,6 +42,25 @@ def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
         f"{patch}    holds for the whole cluster: Longhorn then moves every StatefulSet's pod "
         "that has one of its volumes, also off a node that is only cut off and still writes",
     )
+
+
+def _eviction_seconds(pod: Manifest) -> int | None:
+    """Return how long a pod tolerates an unreachable node; None if it does so forever."""
+    for toleration in pod["spec"].get("tolerations") or ():  # the first match counts
+        has_key = toleration.get("key", "") in ("", workload.UNREACHABLE)
+        has_effect = toleration.get("effect", "") in ("", "NoExecute")
+        if has_key and has_effect and not toleration.get("value"):
+            seconds: int | None = toleration.get("tolerationSeconds")
+            return seconds
+    return 0
+
+
+def _client_notice(spec: Spec, cluster: ClusterFacts) -> str:
+    """Return what clients need to notice a lost node; empty if the proxies do that."""
+    service = cluster.live.get(Ref(SERVICE, spec.name, spec.namespace))
+    if metadata.has_proxy(spec) and isinstance(service, dict) and selects(service, cluster.pod):
+        return "clients need socketTimeout until the Service leads to the proxy"
+    return network.lost_node_notice(spec)
 
 
 def _why_not_longhorn(cluster: ClusterFacts) -> str:
