@@ -143,6 +143,8 @@ def test_rejects_program_that_is_not_a_server(data):
 def test_rejects_server_too_old_for_the_base(data):
     (data / BASE).write_bytes(b"VALKEY080" + (data / BASE).read_bytes()[9:])
     assert refused(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
+    answer = sturdis("repair", str(data), "--dry-run", "--server", matrix.ROWS[0].server)
+    assert "repair DIR --server PATH" in answer.stderr
 
 
 def _in_a_small_disk(folder: Path, size: str, script: str) -> subprocess.CompletedProcess[str]:

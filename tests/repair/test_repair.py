@@ -340,3 +340,12 @@ def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
     with start_server(data, "--appendonly", "yes", server=server) as life:
         assert life.call("HGET", "bull:mails:6", "data") == b"{}"
         assert life.call("GET", "bull:mails:id") == b"6"
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_the_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
+    text = SELECT + add(1) + add(2)[:-30] + bytes(30 + len(add(3))) + add(4)
+    data = damaged.folder(tmp_path / "data", server, text)
+    plan = sturdis("repair", str(data), "--dry-run", "--server", server).stdout
+    assert "bull:mails: at least 1 jobs" in plan
+    assert "bull:mails: 1 if truncated, 2 repaired" in plan

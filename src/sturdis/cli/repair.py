@@ -127,10 +127,10 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
         yield _line("lost", "all data that was only in the base file")
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
     for queue, count in by_count[:SHOWN]:
-        yield _line("lost", f"{queue}: {count} jobs, whose data was in the damaged bytes")
+        yield _line("lost", f"{queue}: at least {count} jobs, whose data was in the damaged bytes")
     if hidden := by_count[SHOWN:]:
         jobs = sum(count for _queue, count in hidden)
-        yield _line("lost", f"and {jobs} jobs of {len(hidden)} more queues")
+        yield _line("lost", f"and at least {jobs} jobs of {len(hidden)} more queues")
     if keys := sum(losses.keys.values()):
         names = f", such as {', '.join(losses.names[:SHOWN])}" if losses.names else ""
         yield _line("lost", f"{keys} of the keys in the base{names}")

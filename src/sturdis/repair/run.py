@@ -8,7 +8,7 @@ from pathlib import Path
 from sturdis import servers
 from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
-from sturdis.errors import ServerError
+from sturdis.errors import DataError, ServerError
 from sturdis.invocation import sturdis
 from sturdis.local import binaries, signals
 from sturdis.rdb import newer
@@ -100,6 +100,7 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         ServerError: There is none, or not the one asked for.
         DataError: `data.newer_server`.
     """
+    advice = f"{sturdis()} repair DIR --server PATH, with the release that wrote it"
     offers = binaries.offers(requested, contents.record, data, or_compatible=True)
     if requested is None and contents.record is None:
         offers = (
@@ -122,9 +123,12 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
             error.code,
             error.what,
             why=error.why + (f"; the base is {contents.format}" if contents.format else ""),
-            do=f"{sturdis()} repair DIR --server PATH, with the release that wrote it",
+            do=advice,
         ) from error
-    servers.refuse_unreadable_base(server, contents.format, "the folder")
+    try:
+        servers.refuse_unreadable_base(server, contents.format, "the folder")
+    except DataError as error:
+        raise DataError(error.code, error.what, why=error.why, do=advice) from error
     return server
 
 
