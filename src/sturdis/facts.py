@@ -342,3 +342,5 @@ class ClusterFacts(Struct, frozen=True):
     """With sentinels, the node of each server's pod that has one."""
     node_down_policy: Manifest | NotVisible | Unseen = Unseen("Longhorn's policy was not read")
     """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""
+    open_transaction: str | Unseen = ""
+    """Where the server cut its append-only file inside MULTI; empty if there is no evidence."""

@@ -257,3 +257,10 @@ def test_refuses_to_change_profile_and_topology_at_once(to_plain):
     with pytest.raises(SturdisError) as refusal:
         steps_of(wanted, facts_of(running_spec, wanted))
     assert "first deploy profile: full with topology: single" in refusal.value.do
+
+
+@pytest.mark.parametrize("profile", ["plain", "full"])
+def test_a_change_to_the_full_profile_asks_for_a_rewrite(profile):
+    wanted = Spec(access=ACCESS)
+    facts = facts_of(Spec(access=ACCESS, profile=profile), wanted)
+    assert ("bgrewriteaof" in "".join(topology.warnings(wanted, facts))) == (profile == "plain")

@@ -84,3 +84,4 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
     assert render({}).returncode == 0
     assert "removes the check of the data" in render(plain).stderr
     assert render(plain | {"namespace": "other"}).returncode == 2
+    assert "send BGREWRITEAOF" in render({}).stderr

@@ -276,6 +276,9 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     live = _live_set(spec, facts)
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
         yield plain.SCRIPT_REMOVED
+    was_plain = live is not None and owners.is_ours(live) and not workload.has_start_script(live)
+    if was_plain and not metadata.is_plain(spec):
+        yield plain.script_added(facts.commands)
     if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
         yield "; ".join(crowded)
     if scales_in(spec, facts):

@@ -106,6 +106,8 @@ def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Se
         plan = replace(plan, problems=(*plan.problems, problem))
     elif after.is_plain and not before.is_plain:
         plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
+    elif before.is_plain and not after.is_plain:
+        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_ADDED))
     if before.place != after.place:
         change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
     elif after.creates_claim and before.claim != after.claim:

@@ -3,6 +3,7 @@
 from msgspec import structs
 
 from sturdis import liveness
+from sturdis.commands import Commands
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
 from sturdis.spec import Spec
@@ -21,6 +22,15 @@ ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
 SCRIPT_REMOVED = (
     "profile: plain removes the check of the data before each start, and most alerts "
+    "(docs/kubernetes.md#choose-a-profile)"
+)
+
+_REWRITTEN = "aof_rewrite_in_progress:0 and aof_last_bgrewrite_status:ok"
+
+_MAY_REFUSE = "profile: full may refuse to start on a file whose torn end a plain server has cut"
+
+SCRIPT_ADDED = (
+    f"{_MAY_REFUSE}. Before you deploy it, send BGREWRITEAOF to the server, and wait for its end "
     "(docs/kubernetes.md#choose-a-profile)"
 )
 
@@ -89,3 +99,19 @@ def probe(spec: Spec, what: str) -> list[str]:
         return [cli, "ping"]
     replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)
     return ["sh", "-c", f"{cli} ping | grep -E '{replies}'"]
+
+
+def rewrite_first(commands: Commands) -> str:
+    """Return the steps that replace a file in which a torn write has left a transaction open."""
+    return (
+        f"{commands.redis('bgrewriteaof')}    before any restart\n"
+        f"{commands.redis('info', 'persistence')}    until it shows {_REWRITTEN}"
+    )
+
+
+def script_added(commands: Commands) -> str:
+    """Return the warning for a change to the full profile."""
+    return (
+        f"{_MAY_REFUSE}. Before you apply it, run `{commands.redis('bgrewriteaof')}`, and wait "
+        f"until `{commands.redis('info', 'persistence')}` shows {_REWRITTEN}"
+    )

@@ -5,7 +5,7 @@ import re
 from sturdis import servers
 from sturdis.facts import NotVisible, ServerFacts
 from sturdis.precautions import may_empty
-from sturdis.render import redis_conf
+from sturdis.render import plain, redis_conf
 from sturdis.render.redis_conf import ServerSetup
 from sturdis.report import Severity
 from sturdis.servers import Release
@@ -89,7 +89,10 @@ def _advice_to_run(release: Release) -> str:
 
 def _remedy(defect: servers.Defect, spec: Spec, facts: ServerFacts) -> str:
     if defect.guarded and facts.cluster is not None and spec.profile == "plain":
-        return "set profile: full in the spec, which cuts a torn end before the server reads it"
+        return (
+            f"{plain.rewrite_first(facts.commands)}\n"
+            "then set profile: full in the spec, which cuts a torn end before the server reads it"
+        )
     return defect.do if facts.slots is None else IN_A_CLUSTER
 
 
