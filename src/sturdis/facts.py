@@ -135,9 +135,11 @@ class Neighbour(Struct, frozen=True):
     address: str
     """Its address; empty if unknown."""
     files: tuple[str, ...] | None
-    """The data files that both servers write, or would with AOF on; None if unknown."""
+    """Its data files that this server writes too, or would with AOF on; None if unknown."""
     reads_config: bool = False
     """Whether it reads the same configuration file."""
+    shares_only_aof: bool = False
+    """Whether `files` is just its AOF, which is safe while this server has AOF off."""
 
     @property
     def name(self) -> str:

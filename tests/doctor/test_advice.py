@@ -349,6 +349,22 @@ def test_shared_folder_with_separate_files_is_healthy(tmp_path):
             assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
 
 
+@pytest.mark.tier(STOCK.tier)
+def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
+    with (
+        started(KINDS["stock"], tmp_path, ports.free_port()) as server,
+        started(Kind(("--dbfilename", "other.rdb")), tmp_path, ports.free_port()) as other,
+    ):
+        fill(server)
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        other.call("CONFIG", "SET", "appendonly", "yes")
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert "would replace" in judged(url_of(server), "persistence.appendonly")["do"]
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode != 0
+        server.call("CONFIG", "SET", "appendonly", "yes")
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
+
+
 FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit", "appendonly-off")
 
 

@@ -60,18 +60,21 @@ def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neig
         their_settings = _settings(replace(login, host=LOOPBACK, port=parse(process.address).port))
     if their_settings is None:
         return Neighbour(pid, process.address, None)
-    files = tuple(sorted(our_files & _files(their_settings)))
+    snapshot = str(Path(their_settings.get("dir", "/"), their_settings.get("dbfilename", "")))
+    written = {snapshot} if their_settings.get("appendonly") == "no" else _files(their_settings)
+    files = tuple(sorted(our_files & written))
     return Neighbour(
         pid,
         process.address,
         files,
         bool(file) and reads(Path(their_settings["config_file"]), Path(file)),
+        shares_only_aof=bool(files) and snapshot not in files,
     )
 
 
 def _settings(address: Address) -> Mapping[str, str] | None:
     """Return the settings that name a server's files; None if they cannot be read."""
-    names = ("dir", *FILE_NAMES)
+    names = ("dir", "appendonly", *FILE_NAMES)
     try:
         with Link(client.admitted(address), life_seconds=REPLY_SECONDS) as connection:
             info = connection.call("INFO", "server")

@@ -30,7 +30,7 @@ from sturdis.verify.checks.settings import (
     how_to_keep,
     is_file_complete,
     is_on_since_start,
-    neighbours,
+    rivals,
     shares_files,
     wrote_snapshot,
 )
@@ -40,7 +40,7 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     folder = facts.commands.redis("config", "get", "dir")
     all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
-    sharing = [neighbour for neighbour in neighbours(facts) if neighbour.files != ()]
+    sharing = rivals(facts)
     for neighbour in sharing:
         if neighbour.files:
             files = " and ".join(neighbour.files)
@@ -54,7 +54,7 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     _require_folder(facts)
     if isinstance(all_neighbours, NotVisible):
         return not_applicable(all_neighbours.reason, f"as root, {facts.commands.sturdis('verify')}")
-    return passed("no other server writes there")
+    return passed("no other server writes its files")
 
 
 def _require_folder(facts: ServerFacts) -> None:

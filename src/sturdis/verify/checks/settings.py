@@ -155,6 +155,13 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
     if "appendonly" in values:
         if shares_files(facts):
             return "persistence.folder comes first: turning it on replaces files that another uses"
+        if owners := [other.name for other in neighbours(facts) if other.shares_only_aof]:
+            migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
+            return (
+                f"turning it on here would replace the append-only file of {owners[0]}. Start a "
+                "new server with `appendonly yes` in a folder of its own; then\n"
+                f"{migrate}    moves all jobs there"
+            )
         if not _is_folder_here(facts):
             return _turn_on_by_hand(facts, command)
         switch_on = facts.commands.sturdis("doctor", "--append-only")
@@ -285,9 +292,16 @@ def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
     return () if isinstance(others, NotVisible) else others
 
 
+def rivals(facts: ServerFacts) -> list[Neighbour]:
+    """Return the servers that write a file which this one writes now, or that may do so."""
+    is_aof_off = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "0"
+    sharing = (neighbour for neighbour in neighbours(facts) if neighbour.files != ())
+    return [neighbour for neighbour in sharing if not (is_aof_off and neighbour.shares_only_aof)]
+
+
 def shares_files(facts: ServerFacts) -> bool:
     """Return whether another server writes the same files, or may do so."""
-    return any(neighbour.files != () for neighbour in neighbours(facts))
+    return bool(rivals(facts))
 
 
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
