@@ -26,7 +26,7 @@ class Facts:
     """The deployment as it is in the cluster."""
 
     commands: Commands
-    """Commands for the deployment."""
+    """Builds the command lines that messages suggest for the deployment."""
     namespace: Observed
     live: Mapping[Ref, Manifest | None]
     """Each of the deployment's objects, or None if it is missing.

@@ -41,7 +41,7 @@ class Member:
     """The address of its master if the replication link is up; otherwise empty."""
     is_preferred: bool = False
     is_marked: bool = False
-    """Whether its volume has the marker of a hand-over."""
+    """Whether the pod's volume has the marker file that allows scaling in to a single server."""
     sentinel: SentinelState | None = None
     """The state of the pod's sentinel; None if it does not answer."""
     trouble: str = ""
@@ -49,7 +49,7 @@ class Member:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether its sentinel answers, and starts no failover."""
+        """Whether the pod's sentinel answers, and has automatic failover suspended."""
         return self.sentinel is not None and self.sentinel.is_suspended
 
 

@@ -88,7 +88,7 @@ class Plan:
     """All steps, in their order."""
 
     commands: Commands
-    """Commands for the deployment."""
+    """Builds the command lines that messages suggest for the deployment."""
     steps: Sequence[Step]
     warnings: Sequence[str] = ()
     """Warnings about the plan, including those of the API server's admission control."""

@@ -1,4 +1,4 @@
-"""`apply`: plan the changes to a cluster, confirm and execute them, and wait until it serves."""
+"""`apply`: plan the changes to a cluster, confirm and execute them, and wait for readiness."""
 
 import time
 from collections.abc import Callable
@@ -34,9 +34,9 @@ class Applied:
     done: bool
     """Whether the plan was carried out."""
     serves: bool
-    """Whether it became ready; False if nothing was applied, or waiting was turned off."""
+    """Whether the deployment became ready; False if nothing was applied, or waiting was off."""
     seconds: float
-    """The time from the first change until it was ready."""
+    """The time from the first change until the deployment was ready."""
     secret: NewSecret | None = None
     """The generated passwords; None if none were needed."""
     not_archived: Trouble | None = None
@@ -57,7 +57,7 @@ def apply(
     done: Callable[[Step], None] = lambda _step: None,
     waiting: Callable[[Progress], None] = lambda _progress: None,
 ) -> Applied:
-    """Deploy a spec to a cluster, and wait until it serves.
+    """Deploy a spec to a cluster, and wait until the deployment is ready.
 
     Args:
         target: The cluster; None: that of the current context.
@@ -66,7 +66,7 @@ def apply(
         adopt: Take over objects that others created, and their volume claim.
         seconds: Readiness timeout. 0 does not wait; None is the start budget plus 120 s, per pod.
         done: Called with each completed step.
-        waiting: Called at least once a second until it serves.
+        waiting: Called at least once a second until the deployment is ready.
 
     Raises:
         ClusterError: The plan or one of its steps was refused; or `cluster.not_serving`.

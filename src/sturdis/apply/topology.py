@@ -181,9 +181,9 @@ def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Return the steps with those that a change of topology needs, in an order that is safe.
+    """Add the steps that a change of topology needs, and put all steps in a safe order.
 
-    Wherever it is interrupted, the clients' Service leads to no replica.
+    The clients' Service never routes to a replica, even if `apply` is interrupted between steps.
     """
     ordered = list(steps)
     clients = Ref(SERVICE, spec.name, spec.namespace)
@@ -218,10 +218,10 @@ def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[St
 
 
 def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Return the steps so that a rollout changes the master only once, even if it is the last pod.
+    """Add steps that avoid a second failover in a rollout when the last pod is master.
 
-    Kubernetes replaces the last pod first, whose successor would have to hand over again. So the
-    rollout is held back until that successor, the first pod, has been replaced.
+    Kubernetes replaces the last pod first. The first pod would become master, and fail over again
+    at its own turn. So the rollout is held back until the first pod has been replaced.
     """
     pod, roles = facts.pod, [member.role for member in facts.members]
     if pod is None or roles != ["slave", "slave", "master"]:

@@ -26,13 +26,14 @@ FORMER_IDS: Mapping[str, tuple[str, ...]] = {
 RISKS = ids_with(Trait.RISK)
 
 OTHER = "other"
-"""The id of a gap in the examination that has no id of its own."""
+"""The id by which `--ignore` matches an `Unseen` (a check that could not be made) without ids."""
 
 OUTCOMES_UNKNOWN = "ended is unknown: failed jobs may not be kept"
-"""Part of the note on queues that keep no outcomes. Healthy ones get it, so it sets no status."""
+"""Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
+get that note too, so it does not affect the exit status."""
 
 OTHER_ERRORS = "logs.other"
-"""The id under which errors in a log that are not about Redis are listed as unseen."""
+"""The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
 
 class Diagnosis(Struct, frozen=True):
@@ -89,7 +90,7 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """All names by which `--ignore` accepts it."""
+        """All ids by which `--ignore` matches this problem."""
         return self.id, *self.former_ids, *([self.kind] if self.kind else [])
 
     def about(self, queue: Queue) -> "Diagnosis":
@@ -129,7 +130,7 @@ class Diagnoses(Struct, frozen=True):
     accepted: Sequence[Diagnosis] = ()
     """The problems that the user has accepted. They are not in `found`, and set no status."""
     accepted_unseen: Sequence[Unseen] = ()
-    """The gaps that the user has accepted. They are not in `unseen`."""
+    """The checks that could not be made and match an ignore rule. They are not in `unseen`."""
     next_steps: Sequence[str] = ()
     """What to try if jobs are stuck although nothing is wrong now."""
     queues: Sequence[Queue] = ()
@@ -190,7 +191,7 @@ def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
 
 
 def ids_of(unseen: Unseen) -> tuple[str, ...]:
-    """Return the ids by which `--ignore` accepts a gap in the examination."""
+    """Return the ids by which `--ignore` matches a check that could not be made."""
     return unseen.ids or (OTHER,)
 
 

@@ -490,10 +490,10 @@ VOLUME_ATTACHMENT = Kind(
 
 
 NO_POD = Unseen("there is no running pod")
-"""Stands for facts about a server without a running pod."""
+"""Placeholder for the server's and the container's facts when no pod is running."""
 
 NOT_SAMPLED = Unseen("the server's activity was not sampled")
-"""Stands for the activity of a server that did not answer."""
+"""Placeholder for the `ServerActivity` of a server that was not sampled."""
 
 
 class Filesystem(Struct, frozen=True):
@@ -517,7 +517,7 @@ class DeploymentFacts(Struct, frozen=True):
 
     target: str
     commands: Commands
-    """Commands for the deployment."""
+    """Builds the command lines that messages suggest for the deployment."""
     now: datetime
     state: DeploymentState
     node: Manifest | Unseen | None

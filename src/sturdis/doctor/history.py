@@ -27,7 +27,7 @@ class Event(Struct, frozen=True):
     name: str = ""
     """The job's name; set only for `added` events."""
     signature: str = ""
-    """The `signature_id` of a failure's whole error."""
+    """A hash of the failure's error with ids and numbers masked, for grouping similar errors."""
 
 
 class Job(Struct, frozen=True):
@@ -61,13 +61,13 @@ class Job(Struct, frozen=True):
     worker: str = ""
     """The `name` option of the worker that fetched it last; empty if it has none."""
     signature: str = ""
-    """The `signature_id` of its whole error."""
+    """A hash of the job's error with ids and numbers masked, for grouping similar errors."""
     drops_failure: bool = False
     """Whether its options remove it as soon as it has failed."""
 
     @property
     def has_lock_error(self) -> bool:
-        """Whether its error is the library's refusal to move a job without its lock."""
+        """Whether the job's error says that its worker did not hold the job's lock."""
         return self.error.startswith(LOCK_ERRORS)
 
     @property
@@ -147,7 +147,7 @@ class History(Struct, frozen=True):
     has_marker: bool = False
     """Whether the key exists that wakes workers of BullMQ 5 and later."""
     needs_scheduler: bool = False
-    """Whether it has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
+    """Whether the queue has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
     events_added: int | None = None
     """Entries that its stream has ever had; None if not read, or the server does not count them."""
     read_ms: int = 0

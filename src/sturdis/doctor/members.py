@@ -33,7 +33,7 @@ def examine(group: Path) -> Diagnoses:
 
 
 def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
-    """Add the members of a running deployment that have no process, and the kept copies."""
+    """Add findings on stopped members and deleted AOFs, and notes on AOFs kept before a resync."""
     stopped = [
         Diagnosis(
             "member.stopped",
@@ -132,5 +132,5 @@ def _copies(group: Path, commands: Commands, when: str = "") -> Iterator[str]:
 
 
 def describe_copy(path: str) -> str:
-    """Return the note on a kept copy."""
+    """Return the note on an old AOF that was set aside before its server resynced."""
     return f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"

@@ -58,7 +58,7 @@ def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
 
 
 def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
-    """Add the kept copies, and what each pod holds if none of them is master."""
+    """Add notes on AOFs set aside before a resync, and a finding if no pod is master."""
     copies = []
     for name, pod in pods.items():
         for path in pod.copies:

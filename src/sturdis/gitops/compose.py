@@ -370,7 +370,7 @@ def _with_archive(spec: Spec, service: Service, store: str) -> Service:
 
 
 def _watcher(spec: Spec) -> Service:
-    """Return the service of `watch`. Other containers reach its page, so that has a password."""
+    """Return the `watch` service. Its status page needs a password: other containers reach it."""
     service = _service(spec, watch.container(spec), "watch", archive.USER)
     del service["environment"][invocation.POD_NAMESPACE]
     service["environment"] |= {

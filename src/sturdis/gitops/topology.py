@@ -17,7 +17,7 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
     Args:
         file: The spec.
         found: The existing files of the tree or the chart: path to text.
-        commands: Commands for the spec.
+        commands: Builds the command lines that messages suggest for the spec.
     """
     for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
         before = _rendered_before(file.base.spec.name, name, found)

@@ -191,7 +191,7 @@ LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 def server_moves(
     root: str, found: Mapping[str, str], rendered: Mapping[str, str]
 ) -> Iterator[tuple[str, ServerMove]]:
-    """Yield the folder of each deployment whose server changes, and the verdict on that.
+    """Yield each folder whose server image changes, and whether the new one can read the data.
 
     Args:
         root: Folder of the deployment in the tree.

@@ -109,7 +109,7 @@ def grown_set(live: Manifest, wanted: int) -> Manifest:
 
 
 def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
-    """Return the StatefulSet to create for a pod whose own was deleted.
+    """Return the StatefulSet to create for a pod whose StatefulSet was deleted.
 
     Args:
         rendered: The StatefulSet of the spec.
@@ -157,7 +157,7 @@ class GrowPlan:
     """The plan of a volume expansion."""
 
     commands: Commands
-    """Commands for the deployment."""
+    """Builds the command lines that messages suggest for the deployment."""
     size: str
     """Wanted size of the volume."""
     claim: Step | None
@@ -174,7 +174,7 @@ class GrowPlan:
     downtime: str = ""
     """How long writes wait if a pod is restarted; empty: none is."""
     helm_release: str = ""
-    """The release whose next upgrade must carry the size, if `keeper` is Helm itself."""
+    """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
 
     @property
     def claims(self) -> Sequence[Step]:
@@ -241,7 +241,7 @@ def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> Grow
     Args:
         spec: The deployment, with the wanted size.
         growth: The plan for its StatefulSet.
-        members: Its state, once with the pod and claim of each server. A missing claim is left out:
+        members: The facts of each server, with its own pod and claim. A missing claim is left out:
             the StatefulSet creates it.
 
     Raises:
@@ -391,7 +391,7 @@ def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble
 
     Args:
         scene: The state of the deployment.
-        commands: For the deployment.
+        commands: Builds the command lines that messages suggest for the deployment.
     """
     return () if scene.claim is None else tuple(_troubles(scene, scene.claim, commands))
 

@@ -91,7 +91,7 @@ def _service(spec: Spec) -> Manifest:
 
 
 def _network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy: only the server's pod and the proof may ask for the data."""
+    """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
@@ -152,7 +152,7 @@ def _proof(spec: Spec) -> Manifest:
 
 
 def first_proof(cron_job: Manifest) -> Manifest:
-    """Return a Job that runs the proof of a live CronJob once, without waiting for the night."""
+    """Return a Job that runs the CronJob's test restore once, without waiting for the night."""
     job = copy.deepcopy(cron_job["spec"]["jobTemplate"]["spec"])
     (container,) = job["template"]["spec"]["containers"]
     delayed = f'sleep {FIRST_PROOF_SECONDS} && exec "$@"'
@@ -212,7 +212,7 @@ def _scanner_exceptions(spec: Spec) -> Iterator[tuple[str, str]]:
 def server(spec: Spec) -> str:
     """Return the first server's address, whether its pod is ready or not.
 
-    It also names the archive's owner, so it is the same in both topologies.
+    The archive identifies its server by this address, so it is the same with and without Sentinel.
     """
     return _address(spec, f"{metadata.pod_name(spec)}.{metadata.headless_name(spec)}", REDIS_PORT)
 

@@ -13,7 +13,8 @@ MARKER = f"{metadata.DATA_FOLDER}/handed-over"
 """Marker file, written to each volume once pod 0 is master and is to become the only server."""
 
 MEMBER_VOLUME = "that of one of several servers"
-"""Part of the error with which a single server refuses a volume that was not handed over."""
+"""Part of the error with which a single server refuses the volume of a Sentinel pod that was not
+prepared for scaling in."""
 
 
 PREFERRED = 1
@@ -23,17 +24,18 @@ CATCH_UP_MS = 5000
 """Longest time for which a master holds writes back until its successor has all of them."""
 
 LINGER_SECONDS = 6
-"""How long a former master runs on, so that the proxies have counted the votes for its successor
-before they see that a replica is gone."""
+"""How long a demoted master keeps running, so that the proxies learn of the new master from the
+sentinels before they see this server disappear."""
 
 STOP = "stop.sh"
 """Name of the script that the kubelet runs before it stops one of several servers."""
 
 
 def step_down_script() -> str:
-    """Return shell commands that make a master hand over. They need `master_name` and `successors`.
+    """Return shell commands that make a master switch roles with a replica.
 
-    They run in the master's container, and exit with 1 if it stays master.
+    They run in the master's container, and need the shell variables `master_name` and `successors`.
+    They exit with 1 if the server stays master.
     """
     return (
         f"server_port={REDIS_PORT} sentinel_port={SENTINEL_PORT}\n"
@@ -74,7 +76,7 @@ def hands_over(pod: Manifest) -> bool:
 
 
 def secret_of(stateful_set: Manifest) -> str | None:
-    """Return the Secret with the password by which a StatefulSet's servers copy each other."""
+    """Return the name of the Secret with a StatefulSet's replication password, if any."""
     for container in _containers(stateful_set):
         for variable in container.get("env") or ():
             if variable["name"] == STURDIS.variable:

@@ -79,7 +79,7 @@ def is_replicated(spec: Spec) -> bool:
 
 
 def is_plain(spec: Spec) -> bool:
-    """Return whether a deployment does without scripts, and so without a ConfigMap."""
+    """Return whether the spec has `profile: plain`, which renders no scripts and no ConfigMap."""
     return spec.profile == "plain"
 
 
@@ -128,7 +128,7 @@ def secret_name(spec: Spec) -> str:
 
 
 def proof_name(spec: Spec) -> str:
-    """Return the name of the CronJob that proves the archive."""
+    """Return the name of the CronJob that runs the archive's daily test restore."""
     return f"{spec.name}-proof"
 
 

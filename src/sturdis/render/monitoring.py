@@ -374,7 +374,7 @@ def _archive(spec: Spec, where: str) -> Alert:
 
 
 def unproven_seconds(spec: Spec) -> str:
-    """Return the query for the time since the last daily proof. It needs kube-state-metrics."""
+    """Return PromQL for the age of the last successful test restore; needs kube-state-metrics."""
     matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
     proven = f"kube_cronjob_status_last_successful_time{matchers}"
     return f"time() - max by (namespace, cronjob) ({proven} or kube_cronjob_created{matchers})"

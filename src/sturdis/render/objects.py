@@ -255,7 +255,7 @@ def place(spec: Spec, number: int = 0) -> ClusterDeployment:
 
 
 def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") -> bool:
-    """Return whether a pod runs the spec's start script, which includes the guard.
+    """Return whether a pod runs the spec's start script, which checks the AOF before each start.
 
     Args:
         place: The deployment.

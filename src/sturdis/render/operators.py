@@ -58,8 +58,8 @@ OPERATOR_LABELS = (
     "app.kubernetes.io/part-of",
     "app.kubernetes.io/version",
 )
-"""Labels that the operators set. Given another value, redis-operator's selectors take it over, and
-dragonfly-operator creates nothing."""
+"""Labels reserved for the operators. If the user sets one, redis-operator copies the value into
+its selectors, and dragonfly-operator creates nothing."""
 
 
 def _labels(spec: Spec) -> dict[str, str]:
@@ -175,10 +175,10 @@ READY = _LOGIN + (
     'case "$1 $4" in master*|"slave connected") exit 0;; slave*) ;; *) exit 1;; esac; '
     '[ "$(timeout 2 redis-cli -h "$2" -p "$3" role | head -n 1)" != master ]'
 )
-"""A replica is unready while it waits for the data of a live master, which holds an update back.
+"""Readiness probe of a server. A replica is unready until it has synced, which pauses a rollout.
 
-One whose master is gone is ready: redis-operator 0.26 relinks nothing while a pod is unready, and
-the StatefulSet does not recreate a pod while one before it is.
+A replica whose master is gone counts as ready. An unready pod would keep redis-operator 0.26 from
+repairing replication, and the StatefulSet from recreating pods with higher ordinals.
 """
 
 SENTINEL_READY = _LOGIN + (
@@ -186,8 +186,11 @@ SENTINEL_READY = _LOGIN + (
     'sentinel get-master-addr-by-name "$MASTER_GROUP_NAME"); '
     '[ "$2" = "$PORT" ] && [ "$1" != 0.0.0.0 ]'
 )
-"""A new Sentinel names 0.0.0.0 as the master until the operator configures it, which it does only
-while all servers are ready. Until then no client may ask it, and no update replace the next."""
+"""Readiness probe of a Sentinel, which holds back clients and rollouts until it knows the master.
+
+A new Sentinel reports 0.0.0.0 until the operator configures it. The operator does that only while
+all servers are ready.
+"""
 
 SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
 """Liveness probe of a Sentinel. The operator's own waits for only 1 s, and has the password on its

@@ -105,7 +105,7 @@ def _assignments(values: Iterable[tuple[str, str]]) -> str:
 
 
 PROOF_SECONDS = 6 * 3600
-"""Longest time that a proof of the archive may take."""
+"""Time limit of a test restore of the archive."""
 
 
 STORE_SECONDS = 600
@@ -271,7 +271,7 @@ QUIET_SECONDS = 10
 
 
 def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
-    """Return a script that prints a pod's role, data position and saved copies, a line each.
+    """Return a script that prints a pod's role, replication position and old AOFs, a line each.
 
     With the argument `promote`, it first makes the pod's server the user's choice for master.
     """

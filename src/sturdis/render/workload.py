@@ -187,7 +187,7 @@ promoted before the rollout takes down the next one."""
 
 CONFIG_DIGEST = "sturdis/config-digest"
 STARTUP_BUDGET = "sturdis/startup-budget"
-"""Annotations: the digest of the pod's configuration, and the calculation of its start budget."""
+"""Annotations: the digest of the pod's configuration, and how its startup timeout was computed."""
 
 
 def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:

@@ -185,7 +185,10 @@ def _unwritten(default: Tree, written: Tree) -> dict[str, Any]:
 
 
 def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, Any]:
-    """Return `tree` without the values at `paths`; None: without nulls that remove a value."""
+    """Return `tree` without the values at `paths`.
+
+    If `paths` is None, drop all nulls instead, except at the keys in `NULL_IS_A_VALUE`.
+    """
     remaining = {}
     for key, value in tree.items():
         here = (*path, key)

@@ -108,7 +108,7 @@ def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
 
 
 def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
-    """Yield the broken rules, and those that depend on whether a value is written in the file."""
+    """Yield the broken rules, including an explicit request for a dashboard in a plain profile."""
     spec = deployment.spec
     yield from rules.broken(spec, environments)
     dashboard, profile = deployment.written(rules.DASHBOARD), deployment.written(("profile",))
@@ -120,7 +120,7 @@ def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[B
 
 
 def _in_environment(name: str, deployment: Deployment, broken: Broken) -> str:
-    """Return a problem with the path of the value in the file, or the environment's name."""
+    """Return the message for a rule that an environment breaks, naming environment and key."""
     written = deployment.written(broken.path)
     if written and written[0].environment:
         return f"{yaml_lines.dotted(written[1])}: {broken.what}"

@@ -20,8 +20,8 @@ DNS_SUBDOMAIN = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?
 SUBDOMAIN_OR_EMPTY = f"^$|{DNS_SUBDOMAIN}"
 
 SHORT_NAME = "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$"
-"""RFC 1035, as Kubernetes accepts a Service's name, minus the suffix of a StatefulSet's
-revisions."""
+"""An RFC 1035 label, as for a Service's name, but of at most 52 characters. That leaves room for
+the revision hash that a StatefulSet appends."""
 
 IMAGE_REFERENCE = (
     r"^([a-z0-9]([-.a-z0-9]*[a-z0-9])?(:[0-9]{1,5})?/)?"

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Change(ExitStack):
-    """Shows each plan with its server and asks; on exit, logs the plans that were agreed to.
+    """Shows each plan and asks for confirmation; on exit, logs the confirmed plans.
 
     Args:
         output: Where plans are shown.

@@ -16,7 +16,7 @@ MIN_QUEUES = 1_000
 """Fewer unused queues cost too little to be reported."""
 
 MIN_QUEUES_READ = 250
-"""If the search ran out of time, so many unused queues stand for the unread ones too."""
+"""Minimum number of unused queues from which their share is extrapolated to the unread queues."""
 
 NO_EXPIRY = "give these keys no expiry, and do not let the server evict them: that also hits jobs"
 ONE_QUEUE = (

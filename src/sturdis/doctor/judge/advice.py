@@ -56,7 +56,7 @@ def jobs_are(count: int) -> str:
 
 
 def in_code(step: str) -> str:
-    """Mark a step that users who cannot change their application have to skip."""
+    """Label a step of advice as needing a change to the application's code."""
     return f"with a change of code: {step}"
 
 

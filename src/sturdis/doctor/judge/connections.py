@@ -45,9 +45,10 @@ def is_in_first_read(client: Client) -> bool:
 
 
 def reopened_readers(clients: Sequence[Client]) -> list[Client]:
-    """Return the workers' new reading connections that were opened without one for scripts.
+    """Return the blocking connections that running workers have just reopened.
 
-    A worker that starts opens both, so these belong to workers that were running before.
+    A starting worker also opens a connection for scripts. So a blocking connection counts as
+    reopened if its host has an older connection for scripts, and none of the same age.
     """
     ages: dict[str, set[int]] = {}
     for client in clients:
@@ -167,8 +168,8 @@ def replica_addresses(activity: ServerActivity) -> list[str]:
 def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     """Describe the evidence that no job was fetched since a failover; empty if there is none.
 
-    A promoted replica keeps its former replication id. So does a master that was restarted, but
-    that has not been told REPLICAOF.
+    `master_replid2` is set after a promotion, but also after a master's restart. REPLICAOF in the
+    command statistics, or a replica that connected well after the start, indicates a promotion.
     """
     info, history = activity.after, queue.history
     was_replica = bool({"cmdstat_replicaof", "cmdstat_slaveof"} & info.keys())

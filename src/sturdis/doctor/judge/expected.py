@@ -186,7 +186,7 @@ def _job_names(history: History) -> set[str]:
 
 
 def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:
-    """Begin the advice for a job that has not run with the name that may have been meant."""
+    """Prepend "did you mean" to the advice if `name` looks like a typo of one of `job_names`."""
     if name == ANY_NAME or name in job_names or not (meant := closest(name, job_names)):
         return finding
     hint = f'no job named "{printable(name)}" was seen; did you mean "{printable(meant)}"?'

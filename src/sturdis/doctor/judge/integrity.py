@@ -112,7 +112,7 @@ def with_causes(
 def blocked_schedulers(
     problems: Sequence[Problem], queue: QueueSamples, commands: Commands
 ) -> tuple[list[Diagnosis], list[Problem]]:
-    """Diagnose schedulers that have stopped while an unfinished job of theirs is in no state.
+    """Diagnose stopped job schedulers whose job is orphaned: in no list or set of the queue.
 
     Returns the diagnoses, and the problems that these do not explain in full.
     """
@@ -179,7 +179,7 @@ def _seen(problem: Problem) -> str:
 def idle_groups(
     problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if jobs are in groups of BullMQ Pro, and none of the queue was active."""
+    """Yield a diagnosis if jobs wait in BullMQ Pro groups while the queue has no active job."""
     samples = queue.before, queue.after
     if queue.after.is_paused or any(sample.counts.get("active") for sample in samples):
         return

@@ -52,7 +52,7 @@ class Library(NamedTuple):
 
     @property
     def is_node_bullmq(self) -> bool:
-        """Whether the options that Bull and the port to Python lack can be advised."""
+        """Whether to assume BullMQ for Node: nothing points to Bull or to the Python port."""
         return not (self.is_bull or self.is_python)
 
     @property
@@ -65,7 +65,7 @@ class Library(NamedTuple):
         return f"settings.{name}" if self.is_bull else name
 
     def change(self, step: str, *, in_n8n: str) -> str:
-        """Return a change of code, preceded by n8n's variable for it if the queue may be n8n's."""
+        """Return `step` as advice to change code, preceded by `in_n8n` if this may be n8n."""
         return f"if this is n8n, {in_n8n}\n{in_code(step)}" if self.may_be_n8n else in_code(step)
 
     def against_dropped_connections(self) -> str:

@@ -98,7 +98,7 @@ RECENT_SECONDS = 600
 """Age up to which an entry of SLOWLOG counts."""
 
 QUIET_SECONDS = 120
-"""Time without a slow command after which the earlier ones are history."""
+"""Minimum age of the newest SLOWLOG entry for the problem to be reported as over."""
 
 SPINNING, SPINNING_EACH = 100, 10
 """Empty fetches per second that count as busy polling, in total and per worker. A normal idle

@@ -91,10 +91,10 @@ def with_cleanup(
     """Replace the advice with what frees memory safely, the most effective first.
 
     Args:
-        diagnosis: Full memory.
+        diagnosis: The finding that memory is full.
         activity: The server's activity.
-        commands: Commands for the server.
-        more: How to raise its limit.
+        commands: Builds the command lines that messages suggest for the server.
+        more: Advice on raising the server's memory limit.
     """
     largest = _largest(activity)
     steps = [more]

@@ -58,7 +58,7 @@ def taints(node: Manifest) -> list[Manifest]:
 
 
 def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield the problems of nodes, that of the pod first."""
+    """Yield the problems of Kubernetes nodes, starting with the node of the server's pod."""
     node = deployment.node
     named = set()
     if isinstance(node, dict) and not is_ready(node):
@@ -85,7 +85,7 @@ NOTICE_SECONDS = 90
 def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if workers have been inactive since a node was lost.
 
-    Producers hang with them, so no job may be waiting that would show it.
+    The queues may be empty, because producers hang on their dead connections too.
     """
     activity = deployment.activity
     if isinstance(activity, Unseen) or activity.nameless_workers:
@@ -105,7 +105,8 @@ def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
     """Return whether work stopped just before a node became not ready, `silent` seconds ago.
 
-    A worker's name shows nothing: BullMQ reopens the connection that reads, but not the other.
+    A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
+    its connection for scripts.
     """
     history = queue.history
     if history is None or history.last_work is None:
@@ -287,7 +288,7 @@ class NodeOffPlan:
     node: str
     target: str
     is_declared: bool
-    """Whether it has the taint already."""
+    """Whether the node already has the out-of-service taint."""
     pod_name: str
     pod_uid: str | None
     """The UID of the pod to delete; None if the pod is not on that node."""
@@ -335,12 +336,12 @@ RESTART_CLIENTS = (
 def off(
     named: NamedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
 ) -> NodeOffPlan:
-    """Return the plan for a node that the user declares off.
+    """Return the plan for a node that the user says is powered off.
 
     `clients_hang` is False if a proxy on each client's own node closes its connections.
 
     Raises:
-        ClusterError: `cluster.node`: it does not exist, it is visibly on, or it has neither the
+        ClusterError: `cluster.node`: the node does not exist, is still running, or has neither the
             pod nor its volume.
     """
     node = _found(named, deployment.commands)
@@ -410,7 +411,7 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     """Return the warning that only the pod's volume is still on this node.
 
     Raises:
-        ClusterError: `cluster.node`: that is elsewhere too.
+        ClusterError: `cluster.node`: the volume is not attached to this node either.
     """
     pod = deployment.state.pod
     where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"

@@ -147,7 +147,10 @@ def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
 
 
 def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
-    """Return the failures starting with `sign`, given one in the last hour or `FEW` in a day."""
+    """Return the last day's failures whose error starts with `sign`.
+
+    The result is empty unless there are at least `FEW`, or one is from the last hour.
+    """
     matching = [
         failure for failure in failures if failure.error.startswith(sign) and failure.age < DAY
     ]
@@ -193,7 +196,7 @@ def group_lines(
 
 
 def _retry_groups(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
-    """Return how to retry some groups. Other jobs may have been failed on purpose."""
+    """Return advice to retry only the jobs with these errors; others may have failed on purpose."""
     if not groups:
         return retry_advice(queue, commands)
     if queue.failed_groups is None:  # a sample names the error, but cannot count its jobs

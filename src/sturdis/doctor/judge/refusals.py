@@ -51,7 +51,7 @@ def without_symptoms(
 
 
 def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
-    """Point a queue without workers to the clients that the server refuses right now."""
+    """Blame a "no worker" finding on denied access, if the server is denying clients now."""
     is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
     if not is_refusing or of_queue.what != NO_WORKER:
         return of_queue

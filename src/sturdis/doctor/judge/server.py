@@ -67,7 +67,7 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
     Args:
         activity: The server's activity.
         fsync: Its setting appendfsync; empty: not known.
-        commands: Commands for the server.
+        commands: Builds the command lines that messages suggest for the server.
     """
     forked = any(
         info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
@@ -363,7 +363,7 @@ def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tu
 
 
 def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
-    """Return the coverage of the less complete of the two searches for queues."""
+    """Return how complete the search for queues was: doctor's own if partial, else verify's."""
     if isinstance(facts, Unseen):
         return not_searched(facts)
     if isinstance(activity, Unseen) or activity.coverage.is_complete:
@@ -401,7 +401,7 @@ def _with_advice(
 def unseen_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Unseen]:
-    """Yield why facts about a server are missing, unless the diagnosis `ping` says so."""
+    """Yield why facts about a server are missing, except reasons that repeat the error of PING."""
     yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
 
 

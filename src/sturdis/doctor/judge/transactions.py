@@ -77,7 +77,8 @@ def _has_skipped(activity: ServerActivity) -> bool:
 def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
     """Return, by database, the restored queues that were left in a restore's staging database.
 
-    The server's counters begin anew at each start, so the place of the keys must suffice.
+    A later restart resets the statistics that show a skipped transaction. So these queues are
+    recognized by their location: the highest databases, which no client has selected.
     """
     clients = () if isinstance(activity.clients, Unseen) else activity.clients
     used = {client.db for client in clients}

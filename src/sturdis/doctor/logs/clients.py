@@ -22,7 +22,7 @@ FALLBACKS: Mapping[str, tuple[str, ...]] = {
     "python": (),
     UNKNOWN: ("ioredis", "node"),
 }
-"""For each client, the keys of `options.toml` that apply if an option has none of its own."""
+"""For each client, whose wording to use when `options.toml` has none for that client."""
 
 _SIGNS = {
     "n8n": (
@@ -43,7 +43,7 @@ NEEDS_CODE = "needs a change of code"
 
 
 class Option(Struct, frozen=True, forbid_unknown_fields=True):
-    """One setting, worded for each client that has it. An empty text means that it lacks it."""
+    """Advice on one setting, by client. An empty text means that the client has no such setting."""
 
     environment: Mapping[str, str] = {}
     code: Mapping[str, str] = {}
@@ -63,7 +63,7 @@ def named_in(text: bytes) -> set[str]:
 
 
 def choose(*sources: set[str]) -> str:
-    """Return the client that the first non-empty source names; `UNKNOWN` if it names several."""
+    """Pick the client from the first non-empty set of candidates; `UNKNOWN` if ambiguous."""
     candidates = next(filter(None, sources), set())
     layers = (
         "n8n",

@@ -35,7 +35,8 @@ class ServerNow(Struct, frozen=True):
     failed_logins: Mapping[str, float] = {}
     """Seconds since the last failed login, by its reason, such as `unknown_user`."""
     has_stopped_workers: bool = False
-    """Whether doctor found workers missing or refused, so that the connected ones prove nothing."""
+    """Whether doctor found workers missing or refused. Other workers being connected then does
+    not show that an error is over."""
 
     @property
     def uptime(self) -> int | None:
@@ -57,7 +58,7 @@ class Comparison(Struct, frozen=True):
 
     seen: str
     do: str = ""
-    """Advice that replaces the table's; empty keeps that."""
+    """Advice that replaces the error's standard advice from `table/`; empty for no change."""
     is_over: bool = False
     """Whether the server no longer has the condition."""
 
@@ -159,4 +160,5 @@ COMPARISONS: Mapping[str, Callable[[ServerNow], Comparison | None]] = {
     **dict.fromkeys(("crossslot", "moved"), _clustered),
     **dict.fromkeys(("old_server", "aging_server", "command_missing"), _version),
 }
-"""The comparison for each kind, by its id. It returns None if the server shows nothing useful."""
+"""For each kind of error, the function that checks the server for the same condition. The
+function returns None if the server shows nothing useful."""

@@ -42,7 +42,8 @@ FACTS = {
     "short_timeout": "the timeout is no longer than a worker's blocking read",
     "long_timeout": "the timeout is longer than a worker's default blocking read",
 }
-"""Each fact as a finding states it. `logs.ID` is a fact too: the log also has that kind."""
+"""The wording of each fact, by name. An unlisted fact `logs.ID` means that the log also has
+errors of the kind ID."""
 
 BLOCKING_READ_MS = 10_000
 
@@ -67,7 +68,10 @@ def facts(tally: Tally, server: ServerNow | None, *, is_over: bool) -> set[str]:
 
 
 def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], list[str]]:
-    """Return the causes that the facts point to, or else leave open, and the deciding facts."""
+    """Return an error's likely causes, and the wording of the facts that selected them.
+
+    If no known fact supports a cause, the causes that are not ruled out are returned.
+    """
     possible, pointed_to, against, supporting = [], [], [], []
     for cause in kind.causes:
         if objections := [name for name in cause.ruled_out_by if name in known]:

@@ -20,7 +20,8 @@ from sturdis.units import lasting, listed
 from sturdis.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 
 EXCERPT_LINES = 100
-"""A log with an error at least once in this many lines is taken for an excerpt about it."""
+"""A network error that names no service may be attributed to Redis if it occurs once per this
+many lines: the user has probably cut the log down to that error."""
 
 MAX_SIGNATURES_SHOWN = 5
 

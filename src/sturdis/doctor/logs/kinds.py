@@ -43,7 +43,7 @@ class Cause(Remedy, frozen=True):
     ruled_out_by: Sequence[str] = ()
     """If one of these facts holds, this cause is left out."""
     only_if_shown: bool = False
-    """Whether it is listed only if a fact points to it."""
+    """Whether this cause is listed only when a fact in `shown_by` holds."""
 
 
 class Kind(Remedy, frozen=True):
@@ -69,7 +69,8 @@ class Kind(Remedy, frozen=True):
     unless: str = ""
     """A message is ignored if the text around it matches this pattern."""
     narrows: str = ""
-    """A broader kind. Its messages belong here if their address or command matches `where`."""
+    """The id of a broader kind, whose messages are reclassified as this kind if their address or
+    command matches the pattern `where`."""
     where: str = ""
     follows: Sequence[str] = ()
     """Kinds that can cause this one; `connection` stands for all of `CONNECTION`."""
@@ -78,9 +79,9 @@ class Kind(Remedy, frozen=True):
     only_with: Sequence[str] = ()
     """This kind is reported only if the log also has one of these; empty means always."""
     at_start: bool = False
-    """Whether it keeps a server from starting, so that a later start shows that it is over."""
+    """Whether the error keeps a server from starting, so that a later start shows its end."""
     is_risk: bool = False
-    """Whether it is a standing risk, which stops no job by itself."""
+    """Whether the message only warns of future harm, and stops no job by itself."""
 
 
 CONNECTION = (
@@ -139,12 +140,12 @@ class Message:
 
     @cached_property
     def stems(self) -> frozenset[bytes]:
-        """Its words as `text.stems` reduces them. A block that lacks one is not searched."""
+        """The message's words without hex digits. Log blocks that lack one are not searched."""
         return frozenset(stems(b" ".join(self.words)).split())
 
     @cached_property
     def has_place(self) -> bool:
-        """Whether its value is an address or a host."""
+        """Whether the message has a placeholder for an address or a host."""
         return not _PLACES.isdisjoint(self.tokens)
 
     @cached_property

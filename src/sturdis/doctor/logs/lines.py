@@ -12,8 +12,9 @@ if TYPE_CHECKING:
     from sturdis.doctor.logs.kinds import Message
 
 FULLY_TIMED, TIMED_EVERY = 300, 1009
-"""For speed, a tally parses the times of its first lines, one in `TIMED_EVERY`, and its last.
-It also parses a line that begins in a new way, which may be that of another process."""
+"""For speed, timestamps are parsed only for an error's first `FULLY_TIMED` lines, then one in
+`TIMED_EVERY`, and the last. A line with a new prefix is parsed too, since it may come from
+another process."""
 
 MAX_PROCESSES = 50
 
@@ -33,7 +34,8 @@ class Log:
     positions: list[int] = field(default_factory=list)
     """For each scanned line, its position in the file; empty if the file was not converted."""
     is_unconverted: bool = False
-    """Whether it is an export or in reverse order, but too large or malformed to convert."""
+    """Whether the log is JSON, CSV or newest first, but too large or malformed to convert to
+    chronological lines."""
     has_binary: bool = False
     lines: int = 0
 
@@ -80,7 +82,7 @@ class Line:
         return None
 
     def is_after(self, other: "Line") -> bool:
-        """Return whether it is known to be later: by time, or else by position in the same log."""
+        """Return whether this line is known to follow `other`, by time or else by line number."""
         if seconds := self.seconds_since(other):
             return seconds > 0
         return self.log is other.log and not self.log.is_unconverted and self.number > other.number
@@ -91,7 +93,7 @@ class Line:
         return time.since(other.time) if time else None
 
     def position(self, *, with_name: bool) -> str:
-        """Return where the user finds it, such as `line 7 of worker.log`."""
+        """Return the line's position in the original file, such as `line 7 of worker.log`."""
         number = self.log.positions[self.number - 1] if self.log.positions else self.number
         return f"{self.log.unit} {number}" + (f" of {self.log.name}" if with_name else "")
 

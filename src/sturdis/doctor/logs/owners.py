@@ -96,7 +96,7 @@ def of_neighbours(error: bytes, preceding: bytes, following: bytes) -> Owner:
     """Return `other` if the adjacent lines of the same process blame another service.
 
     Args:
-        error: The result of `record`.
+        error: The error's line with its stack trace and properties.
         preceding: The text before its first line.
         following: The text after its first line.
     """

@@ -355,7 +355,7 @@ def _unexplained(
 
 
 def _introduces(block: Block, line: Line, offset: int, explained: set[int]) -> bool:
-    """Return whether an explained error is within a line's stack trace, or directly after it."""
+    """Return whether an already recognized error is in a line's stack trace, or right after it."""
     end = block.text.find(b"\n", offset)
     for _line in range(owners.record(line.before, line.following).count(b"\n") + 1):
         if end < 0:

@@ -109,7 +109,7 @@ def free_memory(
     Args:
         address: The server's address.
         name: The server's name in messages.
-        commands: Commands for that server.
+        commands: Builds the command lines that messages suggest for that server.
         agree: Called with the plan first; if it raises, nothing is deleted.
         searching: Called with the progress of the search for queues, which scans all keys.
         deleted: Called after each step with the jobs and events deleted so far.

@@ -42,7 +42,7 @@ EXPIRING = (b":lock", b":stalled-check", b":limiter")
 """Suffixes of a queue's short-lived keys, which are not compared."""
 
 ANY_RELEASE = 5
-"""For queues that do not name their BullMQ: nothing is written, so any release will do."""
+"""The BullMQ major version assumed for queues that record none. Any will do: nothing is written."""
 
 READS: dict[str, Command] = {
     "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
@@ -66,7 +66,7 @@ class Compared(Struct, frozen=True):
 
     @property
     def is_redundant(self) -> bool:
-        """Whether it was shown to hold nothing more than the master."""
+        """Whether the comparison was complete, and the master has everything in the copy."""
         return not (self.jobs or self.keys or self.unknown)
 
 

@@ -55,7 +55,7 @@ class RefusedWrites:
     is_on: bool = True
     """Whether its append-only file is on."""
     is_stubborn: bool = False
-    """Whether its release refuses writes until the file is switched off and on."""
+    """Whether this server version keeps refusing writes until `appendonly` is turned off and on."""
     is_cut_short: bool = False
     """Whether its file may contain zeros that a full disk left."""
 
@@ -180,7 +180,7 @@ def heal_server(
 
     Args:
         server: The server.
-        commands: Commands for that server.
+        commands: Builds the command lines that messages suggest for that server.
         agree: Called with the plan first; if it raises, nothing is changed.
         done: Called after each step.
 

@@ -59,7 +59,7 @@ def switch_on(
     Args:
         address: The server.
         target: The server's name in messages.
-        commands: Commands for that server.
+        commands: Builds the command lines that messages suggest for that server.
         agree: Called with the plan first; if it raises, nothing is changed.
         done: Called after each step.
 

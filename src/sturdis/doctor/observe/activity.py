@@ -24,7 +24,7 @@ def follow_readers(
 ) -> list[Reconnect]:
     """Poll CLIENT LIST to see whether reopened blocking connections are closed again.
 
-    It returns at once if neither of the two samples has one, and else within `POLL_SECONDS`.
+    Polling lasts up to `POLL_SECONDS`, and is skipped if neither sample has such a connection.
     """
     if isinstance(earlier, Unseen) or isinstance(latest, Unseen):
         return []

@@ -142,9 +142,9 @@ class ClusterObserver:
     Args:
         cluster: The cluster.
         spec: The deployment's spec.
-        password: That of the user sturdis; None: read from the spec's Secret.
-        on_node: A node that is to be declared off. Of several pods the one there is examined, not
-            the master; and a pod may be started to find out whether it still answers.
+        password: The password of the ACL user `sturdis`; None: read from the spec's Secret.
+        on_node: The node given to `--node-is-off`. The pod on that node is examined instead of
+            the master, and a temporary pod may be started to PING its server.
     """
 
     def __init__(
@@ -329,7 +329,7 @@ def _refused(error: ClusterError) -> Unseen:
     """Return why something could not be read.
 
     Raises:
-        ClusterError: `error` itself, if nothing else could be read either.
+        ClusterError: `error` itself, if its code is `cluster.unreachable` or `cluster.denied`.
     """
     if error.code in {"cluster.unreachable", "cluster.denied"}:
         raise error

@@ -68,7 +68,7 @@ class Listener(AbstractContextManager["Listener"]):
             self._subscription.link.close()
 
     def published(self) -> dict[Queue, Published]:
-        """Return the outcomes until now, for each queue that it could listen to."""
+        """Return the completions and failures received so far, for each subscribed queue."""
         if not (self._subscription and self._queues):
             return {}
         completed: Counter[Queue] = Counter()
@@ -117,7 +117,7 @@ def _may_have_failures(sample: QueueSamples) -> bool:
 
 
 def _has_unread_failures(sample: QueueSamples) -> bool:
-    """Return whether jobs that failed may be only in events that are older than its history."""
+    """Return whether older, unread events may be the only record of a queue's failed jobs."""
     history = sample.history
     if history is None or sample.after.events <= len(history.events):
         return False

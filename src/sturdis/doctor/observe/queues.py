@@ -200,8 +200,8 @@ def watch_queues(
 ) -> tuple[QueueSamples, ...]:
     """Sample the queues before and after `wait`.
 
-    A queue that has only just stopped or begun to grow is sampled again until that has passed or
-    lasted: docs/decisions/checks.md#restarts-and-bursts.
+    A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
+    worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
     """
     end = time.monotonic() + LATER_SECONDS
     watches = [(database.db, _watch(link, database)) for database in databases]
@@ -234,7 +234,7 @@ def watch_queues(
 
 
 def _watch(link: Link, database: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
-    """Sample a database at each step. Yield () first, and then each queue's last two samples."""
+    """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
     # The search may be seconds old, and rates need the time between the samples.
     moving = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]

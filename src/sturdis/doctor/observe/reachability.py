@@ -81,9 +81,9 @@ def conclude(
 
     Args:
         spec: The deployment's spec.
-        direct: Whether its exporter answered the API server.
-        policies: Names of the NetworkPolicies that restrict the way to it.
-        ping: What a pod got that the deployment's own policy admits.
+        direct: Whether the pod's exporter answered the API server.
+        policies: Names of the NetworkPolicies that restrict traffic to the pod.
+        ping: The result of a PING from another pod, which the deployment's NetworkPolicy admits.
     """
     if direct is True or (isinstance(ping, PingFromPod) and ping.reply.startswith(ALIVE)):
         return True

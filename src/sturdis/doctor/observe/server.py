@@ -148,7 +148,7 @@ class _Pause:
         self.has_waited = False
 
     def wait(self) -> None:
-        """Wait, and measure unless an earlier pause has."""
+        """Wait between two samples, measuring disk and load unless the load is already known."""
         link, self.has_waited = self._link, True
         if self.load is not None:
             clock.sleep(self._seconds)

@@ -60,7 +60,7 @@ NUMBERS = {
 _NUMBER = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, NUMBERS))})(?!\w)")
 
 _FIELD = re.compile(r"<<value:(\w+)>>@?")
-"""A marker; that of an image with a digest ends in @."""
+"""Matches the placeholder of a Helm value. A trailing @ marks an image pinned by digest."""
 
 _OPTIONAL = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
 """A line that is left out if its field is empty."""
@@ -87,7 +87,10 @@ OPTIONAL_OBJECTS = {
 
 
 def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
-    """Return the spec with a marker for each Helm value. Equal results share a template."""
+    """Return the spec with a placeholder for each Helm value; `on` names the options that are set.
+
+    Environments that give the same result can share one template.
+    """
     server, tools, proxy = (
         "@" * (f"{image}Digest" in on) for image in ("server", "tools", "proxy")
     )

@@ -26,7 +26,7 @@ KEYS = (
 """The chart's values. Each has the name and the meaning of a key of the spec."""
 
 NEVER_NULL = (*IMAGES, "access.passwordSecret")
-"""Values that cannot be unset: that would open the server, or remove a workload."""
+"""Values that cannot be null, since that would remove the server's password or a workload."""
 
 DIALECT = "http://json-schema.org/draft-07/schema#"
 """The newest JSON Schema draft that every Helm 3 reads."""
