@@ -56,8 +56,9 @@ def launched(project, before):
 
 
 def test_package_has_the_skill(project):
-    done = project.run(f"{STURDIS} help skill | cmp - node_modules/sturdis/SKILL.md && echo same")
-    assert done.stdout == "same\n"
+    skill = (documents.ROOT / "src/sturdis/SKILL.md").read_text()
+    assert project.run(f"{STURDIS} help skill").stdout == skill
+    assert project.run('echo "$(< node_modules/sturdis/SKILL.md)"').stdout == skill
 
 
 def test_each_part_has_its_licence(project):
