@@ -128,6 +128,7 @@ def command(
     A finding is told once it has held for two rounds, and again when it is over. Restarts,
     failovers, flushes and lost jobs are told at once. It only reads, and runs until it is stopped.
     """
+    from sturdis.spec.load import load_rules
     from sturdis.watch.run import Settings, Watcher
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
@@ -140,6 +141,8 @@ def command(
     accepted, deployment = _accepted(output, ignore, spec), deployment_of(spec, name, link, board)
     settings = Settings(every, urls, beat, state, archive, accepted, repeat, error_texts)
     settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
+    if spec is None and (error := load_rules()[1]):
+        settings = replace(settings, spec_error=f"{error.what}: {error.why}")
     if test:
         return _test(output, settings)
     watcher = Watcher(target_request(), spec, settings, output.warning)

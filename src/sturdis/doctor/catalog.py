@@ -225,6 +225,7 @@ _OF_WATCH = {
     "server.restarted": Entry(),
     "server.unreachable": Entry(),
     "watch.heartbeat": Entry(),
+    "watch.spec": Entry(),
     "workers.crashing": Entry(Trait.FAILS_JOBS),
 }
 """The findings and events that only `watch` reports, since they need history."""

@@ -2,10 +2,11 @@
 
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis.errors import SpecError
+from sturdis.errors import FormatError, SpecError
 from sturdis.spec import Spec
 from sturdis.units import parse_duration
 
@@ -71,6 +72,26 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
     if path is None:
         return specfile.read("", source="the default spec")
     return specfile.read(_read_text(path), source=str(path))
+
+
+def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
+    """Return the default spec for its `expect` and `ignore`, and its error if it has one.
+
+    A server at an address is not compared with that spec, so the valid entries still apply.
+    """
+    if os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
+        return Spec(), None
+    try:
+        return load_spec(), None
+    except FormatError as error:
+        return Spec(), error
+    except SpecError as error:
+        from sturdis.spec.salvage import salvage
+
+        with suppress(SpecError):
+            if path := _from_environment() or _in_this_folder():
+                return salvage(_read_text(path)), error
+        return Spec(), error
 
 
 def duplicate_warning() -> str:

@@ -1,4 +1,4 @@
-"""Every id that `--ignore` can name.
+"""Checks the rules that a team has written, and knows every id that `--ignore` can name.
 
 A finding may not occur for months, so ids are validated against this list instead.
 """
@@ -9,8 +9,10 @@ from sturdis import ignore
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.doctor.catalog import CATALOG
-from sturdis.doctor.diagnosis import FORMER_IDS, OTHER
+from sturdis.doctor.diagnosis import FORMER_IDS, OTHER, Diagnosis
 from sturdis.errors import closest
+from sturdis.redaction import without_passwords
+from sturdis.report import Severity
 from sturdis.units import printable
 from sturdis.verify.checks import CHECKS
 from sturdis.watch import sight
@@ -49,6 +51,19 @@ def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterat
         if rule.queue and not exists:
             hint = _hint(rule.queue, {queue.name for queue in queues})
             yield f"--ignore {printable(str(rule))} names no queue that exists now{hint}"
+
+
+def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
+    """Return a finding if some rules do not apply: nobody reads the log of a watcher."""
+    finding = Diagnosis(
+        "watch.spec",
+        Severity.SERIOUS,
+        "some rules of watch have a mistake",
+        without_passwords("\n".join(filter(None, mistakes))),
+        "The valid entries of expect and ignore apply. What the others ask for is not checked.",
+        "correct it, and restart watch",
+    )
+    return [finding] if finding.seen else []
 
 
 def _hint(word: str, names: Collection[str]) -> str:

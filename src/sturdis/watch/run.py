@@ -31,7 +31,7 @@ from sturdis.redis.bounded import BoundedSocket
 from sturdis.report import Severity
 from sturdis.spec import Spec
 from sturdis.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
-from sturdis.watch import backup, events, sight, tracking
+from sturdis.watch import backup, events, ids, sight, tracking
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.backup import ArchiveView
 from sturdis.watch.delivery import Destination, Webhook
@@ -79,6 +79,8 @@ class Settings:
     deployment: Deployment = field(default_factory=Deployment)
     expect: Sequence[str] = ()
     """What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects."""
+    spec_error: str = ""
+    """What is wrong with the file that `expect` and `ignore` were taken from."""
 
     def heartbeat_hook(self) -> Webhook | None:
         """Return where the heartbeat goes; errors as for `destinations`."""
@@ -158,6 +160,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
         self._rules = ignore.parse((*settings.ignore, *self._target.ignore))
         expected = expectations.parse((*self._target.expect, *settings.expect))
+        self._mistakes = ids.diagnose_mistakes(settings.spec_error, *expected.unknown_keys())
         name = settings.name or self._target.name
         with ExitStack() as stack:
             self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
@@ -305,7 +308,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         state.sight = visibility.sight
         detected = (*round_.diagnoses.found, *visibility.findings, *self._dispatcher.findings())
         current = []
-        for finding in detected:
+        for finding in (*detected, *self._mistakes):
             is_repeat = finding.id == "keys.flushed" and has_sent_flush
             if not self._is_accepted(finding) and not is_repeat:
                 current.append(finding)

@@ -1,14 +1,11 @@
 """The option `--expect`, and the spec's key of that name."""
 
-import os
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.cli.shared.output import Output
-from sturdis.errors import FormatError, SpecError
 
 if TYPE_CHECKING:
     from sturdis.doctor.diagnosis import Diagnoses
@@ -39,12 +36,9 @@ def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
 
     The spec is `named`, or else the default one.
     """
-    from sturdis.spec.load import SPEC_VARIABLE, STDIN, load_spec
+    from sturdis.spec.load import load_rules
 
-    if named is not None or os.environ.get(SPEC_VARIABLE) != STDIN:  # it can be read only once
-        with suppress(SpecError, FormatError):  # `ignore.with_spec` warns of it
-            return *(named or load_spec()).expect, *typed
-    return tuple(typed)
+    return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` warns of an error
 
 
 def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:

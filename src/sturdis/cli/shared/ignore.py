@@ -1,13 +1,12 @@
 """The option `--ignore`, and the spec's key of that name."""
 
-import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.cli.shared.output import Output
-from sturdis.errors import FormatError, SpecError, closest
+from sturdis.errors import closest
 from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
@@ -37,20 +36,15 @@ ignore_option = click.option(
 
 
 def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
-    """Return the typed rules, and those of the named spec or else of the one in this folder.
+    """Return the typed rules, and those of the named spec or else of the one in this folder."""
+    from sturdis.spec.load import load_rules
 
-    A server at an address is not compared with the spec in this folder, so an error in that file
-    is only a warning.
-    """
-    from sturdis.spec.load import SPEC_VARIABLE, STDIN, load_spec
-
-    if named is None and os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
-        return tuple(typed)
-    try:
-        return *typed, *(named or load_spec()).ignore
-    except (SpecError, FormatError) as error:
-        output.warning(f"{error.what}, so it accepts no finding; {sturdis()} spec show    says why")
-        return tuple(typed)
+    spec, error = (named, None) if named else load_rules()
+    if error:
+        output.warning(
+            f"{error.what}, so only its valid rules apply; {sturdis()} spec show    says why"
+        )
+    return *typed, *spec.ignore
 
 
 def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subject]) -> None:
