@@ -11,12 +11,26 @@ _WORDS = rf"""(?:{_QUOTED}|\\.|(?!   |[;,] |(?<![ ./])\. | again\b)[^'"\\\n])+""
 
 _TOOLS = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
 
+_IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
+
+
+def as_text(line: str) -> str:
+    """Return a line that a user or an application wrote, so that no part of it can be a command.
+
+    It gets quotes if a shell or `split_commands` could act on it, or if it leaves a quote open,
+    which would expose the next text.
+    """
+    is_active = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS})(?: |$)", line)
+    if is_active or re.search(r"""(?<!\w)'|\"""", re.sub(_IN_QUOTES, " ", line)):
+        return '"' + re.sub(r'["\\$`]', r"\\\g<0>", line) + '"'
+    return line
+
 
 def split_commands(advice: str) -> Iterator[tuple[str, str]]:
     """Yield advice as pairs of prose and the command that follows it; the last has no command."""
     start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOLS}) "
     pattern = (
-        rf"(?<!\w)(?:{_QUOTED})|`[^`\n]*`|"  # a quoted name is no command, whatever it says
+        rf"{_IN_QUOTES}|`[^`\n]*`|"  # a quoted name is no command, whatever it says
         rf"(?P<command>(?:^|(?<=[,:;] )|(?<=then )){start}{_WORDS}|(?<= ){start}{_WORDS}(?=   ))"
     )
     position = 0

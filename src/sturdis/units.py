@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_CEILING, Decimal
 
+from sturdis.pasteable import as_text
+
 _PARTS = re.compile(
     r"(?P<sign>[+-]?)(?P<number>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
     r"(?P<scale>[eE][+-]?0*[0-9]{1,2}|[numkMGTPE]|[KMGTPE]i|)"
@@ -77,9 +79,9 @@ def shortened(text: str, most: int = 60) -> str:
 
 
 def printable(text: str) -> str:
-    """Return a name shortened to one line, with unprintable characters escaped."""
+    """Return a name shortened to one line, escaped and quoted so that it stays text."""
     plain = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
-    return shortened(plain)
+    return as_text(shortened(plain))
 
 
 def joined(texts: Iterable[str], most: int) -> str:

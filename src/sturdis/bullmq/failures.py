@@ -1,16 +1,26 @@
 """Failed jobs, in groups by the signature of their error."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from sturdis.bullmq.signature import MAX_SIGNATURE, headline, signature_id
 from sturdis.bullmq.text import escaped
+from sturdis.pasteable import as_text
 from sturdis.units import counted, lasting, listed, printable, shortened
 
 NAMES_SHOWN = 3
+
+REDACTION: ContextVar[Callable[[str], str]] = ContextVar("redaction", default=str)
+"""Set while findings are made for others to read, since errors can hold personal data."""
+
+
+def error_line(error: str, length: int = 60) -> str:
+    """Return what may be shown of a job's error. Every reader passes an error through here."""
+    return shortened(REDACTION.get()(headline(error)), length)
 
 
 class FailedJob(NamedTuple):
@@ -27,7 +37,7 @@ class FailedJob(NamedTuple):
 
 def failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
     """Return a failed job that keeps only the headline and the signature of its error."""
-    return FailedJob(job, age, shortened(headline(error), MAX_SIGNATURE), name, signature_id(error))
+    return FailedJob(job, age, error_line(error, MAX_SIGNATURE), name, signature_id(error))
 
 
 class FailureGroup(Struct, frozen=True):
@@ -52,7 +62,7 @@ class FailureGroup(Struct, frozen=True):
         jobs = counted(self.jobs, "job") + (f" ({names})" if names else "")
         first, last = lasting(self.first_seconds), lasting(self.seconds)
         span = last if first == last else f"{first} to {last}"
-        return f"{jobs}, {span} ago: {escaped(self.reason) or '(no error given)'}"
+        return f"{jobs}, {span} ago: {as_text(escaped(self.reason)) or '(no error given)'}"
 
 
 def grouped(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:

@@ -78,8 +78,7 @@ def _keys(copy: "Compared") -> list[str]:
 
 def _values(copy: "Compared") -> dict[str, object]:
     jobs = [
-        {"queue": printable(str(job.queue)), "id": printable(job.id), "state": job.state}
-        for job in copy.jobs
+        {"queue": str(job.queue), "id": escaped(job.id), "state": job.state} for job in copy.jobs
     ]
     return {
         "path": str(copy.path),
