@@ -68,6 +68,7 @@ CODES: Mapping[str, str] = {
     "target.no_aof": "the server has no AOF",
     "target.files_elsewhere": "the server's files are remote or unreadable",
     "target.not_allowed": "the server refuses a required command",
+    "target.no_room": "a reply would not fit into the server's free memory",
     "target.rewrite_failed": "the AOF rewrite failed",
     "target.in_use": "the restore target has keys or clients",
     "target.not_healed": "the server still refuses writes",

@@ -32,6 +32,9 @@ Reply = bytes | int | None | ErrorReply | Sequence["Reply"]
 Command = Sequence[str | bytes | int]
 """The words of a command."""
 
+CLIENT_NAME = "sturdis"
+"""The name of our connections, by which `doctor` tells them from the application's."""
+
 STATUS = (b"OK", b"PONG", b"QUEUED")
 """Replies that are shown without quotes, as redis-cli does."""
 

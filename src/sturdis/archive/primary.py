@@ -12,7 +12,7 @@ from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.invocation import sturdis
-from sturdis.redis import client
+from sturdis.redis import client, link_errors
 from sturdis.redis.client import Link
 
 CHUNK = 1 << 18
@@ -303,4 +303,4 @@ class Primary(AbstractContextManager["Primary"]):
         raise self._lost(f"the server was silent for {SYNC_SECONDS:.0f} s")
 
     def _lost(self, why: str) -> TargetError:
-        return client.connection_lost(self._address, why)
+        return link_errors.connection_lost(self._address, why)

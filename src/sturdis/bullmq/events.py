@@ -30,9 +30,16 @@ class Event(Struct, frozen=True, gc=False):
         return int(self.id.partition("-")[0])
 
     @property
+    def is_cut(self) -> bool:
+        """Whether its values were too large for the server to send, and have only their start."""
+        return b"sturdis:cut" in self.fields
+
+    @property
     def detail(self) -> bytes:
         """The return value, the reason of the failure, or when a delayed job is due."""
         fields = self.fields
+        if self.is_cut and b"returnvalue" in fields:
+            return b"null"  # a worker could not parse the start of a JSON text
         return (
             fields.get(b"returnvalue") or fields.get(b"failedReason") or fields.get(b"delay", b"")
         )
@@ -49,6 +56,14 @@ def just_before(event_id: str) -> str:
         return "0-0"
     time_ms, number = order(event_id)
     return f"{time_ms}-{number - 1}" if number else f"{time_ms - 1}-{2**64 - 1}"
+
+
+def just_after(event_id: str) -> str:
+    """Return the stream id just after `event_id`; `-` if `event_id` is empty."""
+    if not event_id:
+        return "-"
+    time_ms, number = order(event_id)
+    return f"{time_ms}-{number + 1}"
 
 
 def parse(entries: Reply) -> list[Event]:

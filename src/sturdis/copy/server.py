@@ -18,7 +18,8 @@ from sturdis.errors import DataError, ServerError, TargetError
 from sturdis.local import files, running, signals
 from sturdis.redis import client
 from sturdis.redis import rewrite as redis_rewrite
-from sturdis.redis.client import LINK_SECONDS, Link, not_heard
+from sturdis.redis.client import LINK_SECONDS, Link
+from sturdis.redis.link_errors import not_heard
 from sturdis.replies import ErrorReply, Reply
 from sturdis.servers import Release, Server
 

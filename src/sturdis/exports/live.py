@@ -7,7 +7,6 @@ from msgspec import Struct
 
 from sturdis import slots
 from sturdis.archive.loss.losses import MARKS
-from sturdis.bullmq.events import parse
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import TargetError
@@ -54,19 +53,19 @@ def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
     filled = [*(earlier.sizes if earlier else _COUNTED)]
     empty = [part for part in _COUNTED if part not in filled]
     commands: list[Command] = [
-        events.ask_newest(queue, 1),
         ("MGET", queue.key("id"), queue.key("pc")),
         ("HGETALL", queue.key("meta")),
         *((_COUNTED[part], queue.key(part)) for part in filled),
     ]
     if empty:
         commands.append(("EXISTS", *map(queue.key, empty)))
-    last, counters, meta, *sizes = ask(link, commands)
+    last_event = events.last_id(link, queue)
+    counters, meta, *sizes = ask(link, commands)
     if empty and sizes.pop() != 0:
         sizes += ask(link, [(_COUNTED[part], queue.key(part)) for part in empty])
     size_by_part = {part: count(size) for part, size in zip((*filled, *empty), sizes, strict=False)}
     existing = {part: size for part, size in size_by_part.items() if size}
-    return Pulse("".join(event.id for event in parse(last)), counters, to_fields(meta), existing)
+    return Pulse(last_event, counters, to_fields(meta), existing)
 
 
 def name_on(link: Link, exported: Queue) -> Queue:

@@ -1,10 +1,12 @@
 """Reads the errors of a queue's failed jobs."""
 
 from collections.abc import Iterator
+from functools import partial
 
 from sturdis.bullmq.failures import FailedJob, failed_job
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import lists, reader
+from sturdis.redis import budget
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count, text
 
@@ -22,12 +24,12 @@ def newest(link: Link, queue: Queue, limit: int, now_ms: int) -> Iterator[Failed
     Raises:
         RefusedError: The user may not read them.
     """
+    limit = budget.page(link, limit)
     (reply,) = ask(link, [("ZREVRANGE", queue.key("failed"), 0, limit - 1, "WITHSCORES")])
     scores = lists.scores(reply)
-    ids = list(scores)
-    for start in range(0, len(ids), PAGE):
-        for jobs in reader.read_fields(link, queue, ids[start : start + PAGE], FIELDS):
-            yield from (_failed(job, scores[job.id], now_ms) for job in jobs if job.is_genuine)
+    read = partial(reader.read_fields, link, queue, names=FIELDS)
+    for jobs in reader.skipping_large(read, [*scores]):
+        yield from (_failed(job, scores[job.id], now_ms) for job in jobs if job.is_genuine)
 
 
 def _failed(job: reader.Job, score: bytes, now_ms: int) -> FailedJob:

@@ -1,6 +1,6 @@
 """Follows the events of many queues, and reports where some were missed. It only reads.
 
-A read takes two commands however many queues there are; in a Redis Cluster, two for each slot.
+A read takes two commands, in a Redis Cluster for each slot, and one to measure each busy stream.
 """
 
 import re
@@ -18,15 +18,18 @@ from sturdis.bullmq.events import Event, just_before, parse, parse_published
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.local import clock
-from sturdis.redis import events, queues
-from sturdis.redis.client import Link, RefusedError, ask
+from sturdis.redis import budget, events, queues
+from sturdis.redis.client import Link, NoRoomError, RefusedError
 from sturdis.redis.masters import Masters
-from sturdis.replies import ErrorReply, Reply
+from sturdis.replies import Command, ErrorReply, Reply
 
 EVENTS_AT_ONCE = 10_000
 """Most events of one read, of all queues together, unless there are hundreds of busy queues."""
 
 MIN_EVENTS_OF_QUEUE = 50
+
+MESSAGE_BYTES = 2 << 20
+"""The allowance for unread messages of Bull. They hold return values and errors."""
 
 Gap = events.Break | Literal["unsubscribed"]
 
@@ -64,6 +67,8 @@ class Follower(AbstractContextManager["Follower"]):
         """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}
         """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
+        self.unread: dict[Queue, str] = {}
+        """The queues that the last read left out for lack of memory, with the reason."""
         self._interrupted: set[Queue] = set()
         self._subscriptions: dict[str, Subscription] = {}
 
@@ -113,14 +118,15 @@ class Follower(AbstractContextManager["Follower"]):
 
     def read(self, masters: Masters) -> list[Batch]:
         """Return the new events and gaps of each queue that has any, without waiting."""
-        batches = []
+        batches, self.unread = [], {}
         for link, db, names in self.groups(masters):
             with queues.selected(link, db):
                 batches += self._read_streams(link, names)
-        published = self._read_published(masters)
+        self._renew_subscriptions(masters)
+        published = self._read_published()
         for batch in batches:
             self.cursors[batch.queue] = batch.cursor
-        self._unverified.clear()
+        self._unverified = {*self.unread}
         return [*batches, *published]
 
     def groups(self, masters: Masters) -> list[tuple[Link, int | None, list[Queue]]]:
@@ -132,9 +138,10 @@ class Follower(AbstractContextManager["Follower"]):
         return [(masters.link_of(names[0]), db, names) for (_slot, db), names in by_place.items()]
 
     def _read_streams(self, link: Link, names: list[Queue]) -> list[Batch]:
-        cursors = {queue: self.cursors[queue] or "0-0" for queue in names}
-        with_news = _xread(link, cursors, 1)
-        wanted = [queue for queue in names if queue in with_news or queue in self._unverified]
+        wanted = names
+        if budget.room(link).fits_any_item:
+            with_news = _xread(link, {queue: self.cursors[queue] or "0-0" for queue in names}, 1)
+            wanted = [queue for queue in names if queue in with_news or queue in self._unverified]
         if not wanted:
             return []
         # The last event is read again: only if it is still there has nothing been trimmed since.
@@ -143,11 +150,30 @@ class Follower(AbstractContextManager["Follower"]):
         replies = _xread(link, starts, limit)
         batches = []
         for queue in wanted:
-            entries = parse(replies.get(queue))
-            batch = self._batch(link, queue, entries)
+            try:
+                if replies.get(queue) is budget.NO_ROOM:
+                    batch = self._read_in_pages(link, queue, limit)
+                else:
+                    entries = parse(replies.get(queue))
+                    batch = self._batch(link, queue, entries)
+                    batch = replace(batch, has_more=len(entries) == limit)
+            except NoRoomError as error:
+                self.unread[queue] = str(error)
+                continue
             if batch.events or batch.gap:
-                batches.append(replace(batch, has_more=len(entries) == limit))
+                batches.append(batch)
         return batches
+
+    def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
+        remaining = events.read_range(link, queue, "XRANGE", self.cursors[queue] or "-", "+")
+        entries = events.take(remaining, limit)
+        has_more = next(remaining, None) is not None
+        batch = replace(self._batch(link, queue, entries), has_more=has_more)
+        # Unlike one XREAD, pages can miss events that are trimmed or deleted between them.
+        if batch.events and not (batch.gap or events.holds(link, queue, entries[0].id)):
+            gap = events.extent(link, queue).break_after(entries[0].id)
+            return replace(batch, gap=gap)
+        return batch
 
     def _batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
         cursor = self.cursors[queue]
@@ -163,13 +189,19 @@ class Follower(AbstractContextManager["Follower"]):
             )
         if gap != "rollback":
             return Batch(queue, (), gap)
-        (reply,) = ask(link, [("XREVRANGE", queue.key("events"), cursor, "-", "COUNT", 1)])
-        return Batch(queue, (), gap, "".join(event.id for event in parse(reply)))
+        return Batch(queue, (), gap, events.last_id(link, queue, cursor))
 
-    def _read_published(self, masters: Masters) -> list[Batch]:
+    def _renew_subscriptions(self, masters: Masters) -> None:
         for queue, address in self._published.items():
-            if queue not in self.refused and address != str(masters.link_of(queue).address):
-                self._subscribe(queue, masters.link_of(queue))
+            if queue in self.refused:
+                continue
+            if not may_subscribe(link := masters.link_of(queue)):
+                self.unread[queue] = str(NoRoomError(("PSUBSCRIBE", queue.key("*"))))
+                self._unsubscribe(str(link.address))
+            elif address != str(link.address):
+                self._subscribe(queue, link)
+
+    def _read_published(self) -> list[Batch]:
         received: dict[Queue, list[Event]] = defaultdict(list)
         for address, subscription in [*self._subscriptions.items()]:
             try:
@@ -178,9 +210,9 @@ class Follower(AbstractContextManager["Follower"]):
             except TargetError:
                 self._unsubscribe(address)
         batches = []
-        for queue, address in self._published.items():
+        for queue, is_subscribed in self._published.items():
             # The gap is reported once it is over, so that an export after it covers all of it.
-            if address and queue in self._interrupted:
+            if is_subscribed and queue in self._interrupted:
                 self._interrupted.discard(queue)
                 batches.append(Batch(queue, received[queue], "unsubscribed"))
             elif received[queue]:
@@ -213,9 +245,17 @@ class Follower(AbstractContextManager["Follower"]):
 
 
 def _xread(link: Link, cursors: dict[Queue, str], limit: int) -> dict[Queue, Reply]:
-    """Return the entries after the cursors, for each stream that has any."""
+    """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
     keys = {queue.key(b"events"): queue for queue in cursors}
-    reply = link.call("XREAD", "COUNT", limit, "STREAMS", *keys, *cursors.values())
+    command: Command = ("XREAD", "COUNT", limit, "STREAMS", *keys, *cursors.values())
+    # Measuring streams only to learn which have news would take a command for each idle queue.
+    reply = (
+        link.call(*command)
+        if limit == 1
+        else budget.call_all(link, [command], is_divisible=True)[0]
+    )
+    if reply is budget.NO_ROOM:
+        return dict.fromkeys(cursors, reply)
     if isinstance(reply, ErrorReply):
         if not reply.text.startswith("WRONGTYPE"):
             raise RefusedError(f"XREAD is refused: {reply.text}")
@@ -229,6 +269,11 @@ def _xread(link: Link, cursors: dict[Queue, str], limit: int) -> dict[Queue, Rep
             case (bytes(key), stream_entries):
                 entries[keys[key]] = stream_entries
     return entries
+
+
+def may_subscribe(link: Link) -> bool:
+    """Return whether the server has room for Bull's messages, which cannot be measured first."""
+    return budget.room(link).item >= MESSAGE_BYTES
 
 
 class Subscription:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from sturdis.bullmq.keys import STATES, is_marker
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
+from sturdis.redis import budget
 from sturdis.redis.client import Link, ask
 from sturdis.replies import Reply, strings
 
@@ -51,7 +52,7 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
     if spec.count == "ZCARD":
         cursor = b"0"
         while True:
-            (step,) = ask(link, [("ZSCAN", key, cursor, "COUNT", at_once)])
+            (step,) = ask(link, [("ZSCAN", key, cursor, "COUNT", budget.page(link, at_once))])
             cursor, entries = step if isinstance(step, tuple) else (b"0", ())
             yield scores(entries)
             if cursor == b"0":
@@ -118,7 +119,7 @@ class ListWalk:
     """
 
     def __init__(self, link: Link, key: str, page: int = PAGE) -> None:
-        self._link, self._key, self._page = link, key, page
+        self._link, self._key, self._page = link, key, budget.page(link, page)
         self.is_complete = False
         """Whether the walk reached the tail. It does not if the list is renamed or emptied."""
 

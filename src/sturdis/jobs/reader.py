@@ -5,10 +5,9 @@ MULTI. So the state is read before and after each job, and a job that moved is r
 """
 
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec import Struct
 
@@ -17,20 +16,15 @@ from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.jobs.export_format import SCORED
-from sturdis.redis.client import Link, RefusedError, ask, ask_each
+from sturdis.redis import budget, ranges, room
+from sturdis.redis.client import Link, NoRoomError, ask, checked
 from sturdis.replies import Command, Reply, count, strings
 
 BATCH = 250
 """Jobs that are read together: other clients wait about 1 ms."""
 
-LONG = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b"stacktrace")
-"""Fields that can be long, since they hold what the application wrote."""
-
 READ_BYTES = 1 << 20
-"""The most bytes of `LONG` fields read at once, unless a single job has more.
-
-Other clients wait for the read, and the reply takes server memory, which may be full.
-"""
+"""The most bytes of jobs read at once, unless a single job has more: other clients wait."""
 
 PAGE = 500
 """Entries of a log or of a parent's children that one command reads."""
@@ -82,6 +76,9 @@ class ReadJob(Struct, gc=False):
     """Whether it was seen to change its state, so that it is no orphan."""
 
 
+_Job = TypeVar("_Job", Job, ReadJob)
+
+
 def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[list[Job]]:
     """Yield the jobs that exist, with their extra keys, in batches.
 
@@ -109,8 +106,8 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
 
 def read_new(
     link: Link, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
-) -> dict[bytes, ReadJob]:
-    """Return new jobs without their states, with one command for each; the caller bounds the size.
+) -> Iterator[list[ReadJob]]:
+    """Yield new jobs without their states, in batches, with two commands for each.
 
     Only `parents` can have children yet, and only a deduplicated job has a further key.
 
@@ -118,15 +115,37 @@ def read_new(
         RefusedError: The user may not read them.
     """
     base = queue.key(b"")
-    hashes = map(to_fields, ask(link, [(b"HGETALL", base + job) for job in ids]))
-    jobs = [
-        ReadJob(job, fields, {})
-        for job, fields in zip(ids, hashes, strict=True)
-        if "timestamp" in fields
-    ]
-    _add_parts(link, base, [job for job in jobs if job.id in parents])
-    _add_deduplication(link, base, [job for job in jobs if "deid" in job.fields])
-    return {job.id: job for job in jobs}
+    for batch in _size_batches(link, queue, ids):
+        hashes = map(
+            to_fields, ask(link, [(b"HGETALL", base + job) for job in batch], measure=False)
+        )
+        jobs = [
+            ReadJob(job, fields, {})
+            for job, fields in zip(batch, hashes, strict=True)
+            if "timestamp" in fields
+        ]
+        _add_parts(link, base, [job for job in jobs if job.id in parents])
+        _add_deduplication(link, base, [job for job in jobs if "deid" in job.fields])
+        yield jobs
+
+
+def skipping_large(
+    read_batches: Callable[[Sequence[bytes]], Iterable[list[_Job]]],
+    ids: Sequence[bytes],
+    skipped: Callable[[bytes], object] = lambda _job: None,
+) -> Iterator[list[_Job]]:
+    """Yield what a reader yields, except for the jobs that the server has no room to send."""
+    last = None
+    try:
+        for jobs in read_batches(ids):
+            last = jobs[-1].id if jobs else last
+            yield jobs
+    except NoRoomError:
+        for job in ids if last is None else ids[ids.index(last) + 1 :]:
+            try:
+                yield from read_batches([job])
+            except NoRoomError:
+                skipped(job)
 
 
 def read_fields(
@@ -145,7 +164,7 @@ def read_fields(
     """
     for batch in _size_batches(link, queue, ids, names):
         verb = "HMGET" if names else "HGETALL"
-        replies = ask(link, ((verb, queue.key(job), *names) for job in batch))
+        replies = ask(link, ((verb, queue.key(job), *names) for job in batch), measure=False)
         hashes = (_fields(reply, names) for reply in replies)
         yield [Job(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
@@ -171,7 +190,9 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
             if not unsettled:
                 break
             moved = {job for job in unsettled if jobs[job].has_moved}
-            reread, still_unsettled = _read(link, queue, unsettled)
+            reread, still_unsettled = _read(
+                link, queue, unsettled, measure=True
+            )  # it may have grown
             for job in unsettled:
                 if job in reread:
                     jobs[job] = reread[job]
@@ -187,36 +208,28 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
 def _size_batches(
     link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[bytes]]:
-    """Split ids into batches whose fields add up to about `READ_BYTES`."""
-    batch: list[bytes] = []
-    total = 0
-    for job, size in zip(ids, _sizes(link, queue, ids, names), strict=True):
-        if batch and total + size > READ_BYTES:
-            yield batch
-            batch, total = [], 0
-        batch.append(job)
-        total += size
-    if batch:
-        yield batch
+    """Split ids into batches that the server has room for; raise `NoRoomError` at a larger job."""
+    verb = "HMGET" if names else "HGETALL"
+    for start in range(0, len(ids), PAGE):
+        page = ids[start : start + PAGE]
+        commands: list[Command] = [(verb, queue.key(job), *names) for job in page]
+        sizes, limits = budget.sizes(link, commands), budget.room(link)
+        for batch in room.batches(sizes, min(READ_BYTES, limits.batch)):
+            if sizes[batch.start] > limits.item:
+                raise NoRoomError(commands[batch.start])
+            yield [*page[batch]]
 
 
-def _sizes(link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes]) -> Iterable[int]:
-    """Return about how many bytes reading each job takes."""
-    if not names:  # one command in place of one for each field, but some servers withhold it
-        with suppress(RefusedError):
-            usage = (("MEMORY", "USAGE", queue.key(job), "SAMPLES", 0) for job in ids)
-            return map(count, ask(link, usage))
-    long = [name for name in LONG if name in (names or LONG)]
-    lengths = ask_each(link, ([("HSTRLEN", queue.key(job), name) for name in long] for job in ids))
-    return (sum(map(count, job_lengths)) for job_lengths in lengths)
-
-
-def _read_contents(link: Link, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, ReadJob]:
+def _read_contents(
+    link: Link, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
+) -> dict[bytes, ReadJob]:
     """Return the jobs that exist with their other keys, but without their states."""
     base = queue.key(b"")
     keys = [base + job for job in ids]
     any_part: Command = ("EXISTS", *[key + suffix for key in keys for suffix in MORE.values()])
-    *hashes, has_parts = ask(link, [*[(b"HGETALL", key) for key in keys], any_part])
+    *hashes, has_parts = ask(
+        link, [*[(b"HGETALL", key) for key in keys], any_part], measure=measure
+    )
     jobs = {
         job: ReadJob(job, fields, {})
         for job, fields in zip(ids, map(to_fields, hashes), strict=True)
@@ -229,12 +242,12 @@ def _read_contents(link: Link, queue: Queue, ids: Sequence[bytes]) -> dict[bytes
 
 
 def _read(
-    link: Link, queue: Queue, ids: Sequence[bytes]
+    link: Link, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
 ) -> tuple[dict[bytes, ReadJob], list[bytes]]:
     """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
     replies = ask(link, states)
-    jobs = _read_contents(link, queue, ids)
+    jobs = _read_contents(link, queue, ids, measure=measure)
     for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
@@ -327,15 +340,36 @@ def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[li
     """Yield the content of each list, set, hash or sorted set, which is read in pages."""
     for start in range(0, len(keys), PAGES_AT_ONCE):
         batch = keys[start : start + PAGES_AT_ONCE]
-        for key, first in zip(
-            batch, ask(link, [_page(kind, key, 0) for key in batch]), strict=True
-        ):
-            values = [*map(to_text, chain.from_iterable(_pages(link, kind, key, first)))]
+        commands = [_page(kind, key, 0) for key in batch]
+        replies = budget.call_all(link, commands, is_divisible=True)
+        for key, command, first in zip(batch, commands, replies, strict=True):
+            if first is budget.NO_ROOM:
+                pages = _large_log(link, key) if kind == "list" else _large_hash(link, key)
+            else:
+                pages = _pages(link, kind, key, checked(command, first))
+            values = [*map(to_text, chain.from_iterable(pages))]
             if kind == "set":  # SSCAN and its like may repeat entries
                 values = [*dict.fromkeys(values)]
             elif kind != "list":
                 values = [*chain(*dict(zip(values[::2], values[1::2], strict=True)).items())]
             yield values
+
+
+def _large_log(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+    position, has_more = 0, True
+    while has_more:
+        lines, has_more = ranges.first_page(link, _page("list", key, position))
+        position += len(lines)
+        yield strings(lines)
+
+
+def _large_hash(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+    if count(ask(link, [("HLEN", key)])[0]) * budget.ENTRY_BYTES > budget.room(link).item:
+        raise NoRoomError(("HKEYS", key))
+    names = strings(ask(link, [("HKEYS", key)])[0])
+    for name, value in zip(names, ask(link, [("HGET", key, name) for name in names]), strict=True):
+        if isinstance(value, bytes):
+            yield name, value
 
 
 def _page(kind: RedisType, key: bytes, cursor: int) -> Command:
@@ -355,7 +389,7 @@ def _pages(link: Link, kind: RedisType, key: bytes, reply: Reply) -> Iterator[Se
             cursor = int(strings(reply[:1])[0])
         if not cursor:
             return
-        (reply,) = ask(link, [_page(kind, key, cursor)])
+        (reply,) = ask(link, [_page(kind, key, cursor)], measure=False)  # the whole key fits
 
 
 def scan_members(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:

@@ -10,7 +10,7 @@ from typing import Literal
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.invocation import sturdis
-from sturdis.redis.client import Link, RefusedError
+from sturdis.redis.client import Link, NoRoomError, RefusedError
 from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
 from sturdis.slots import tag_of
@@ -42,6 +42,8 @@ SCRIPTS: Mapping[Name, bytes] = {
     "restore_queue": _script("jobs/restore/common", "jobs/restore/settings"),
     "restore_remnants": _script("jobs/restore/common", "jobs/restore/remnants"),
 }
+
+MAKE_ROOM = f"raise maxmemory, or see what `{sturdis()} queues memory` with the same target advises"
 
 REMEDIES = {
     "BOTH": f"`{sturdis()} queues resume` joins them; then pause the queue again",
@@ -135,10 +137,17 @@ def allowed(link: Link, what: str) -> Iterator[None]:
     """Turn a `RefusedError` in the block into a `TargetError` with advice.
 
     Raises:
-        TargetError: `target.not_allowed`, with `what` as its headline.
+        TargetError: `target.not_allowed`, with `what` as its headline, or `target.no_room`.
     """
     try:
         yield
+    except NoRoomError as error:
+        raise TargetError(
+            "target.no_room",
+            str(error),
+            why="a reply counts against maxmemory, so it could evict jobs or make writes fail",
+            do=MAKE_ROOM,
+        ) from error
     except RefusedError as error:
         why = str(error)
         do = remedy(why, link.user)

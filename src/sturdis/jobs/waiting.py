@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, suppress
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.jobs.follow import Follower
+from sturdis.redis import budget
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.replies import ErrorReply
@@ -62,15 +63,19 @@ class Waiter(AbstractContextManager["Waiter"]):
             self._close_except(set())
             raise
         # A read also checks that a subscription is alive.
-        return bool(ready or follower.subscriptions) or not is_blocked
+        return bool(ready or follower.subscriptions or follower.unread) or not is_blocked
 
     def _block(self, follower: Follower, masters: Masters) -> bool:
-        """Send a blocking XREAD per group of streams; return False if there are too many."""
+        """Send a blocking XREAD per group of streams; return False if they must be polled."""
         groups = {
             (str(link.address), frozenset(names)): (link, db, names)
             for link, db, names in follower.groups(masters)
         }
-        if len(groups) > MAX_CONNECTIONS:
+        # The reply is an event that does not exist yet, and so cannot be measured.
+        rooms = (
+            budget.room(link) for key, (link, *_) in groups.items() if key not in self._blocked
+        )
+        if len(groups) > MAX_CONNECTIONS or not all(room.fits_any_item for room in rooms):
             self._close_except(set())
             return False
         self._close_except({*groups})

@@ -118,7 +118,7 @@ def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[V
     # Read expiries before values. Otherwise a lock that expires in between would be copied without
     # a TTL.
     expiries = _expiries(source, list(kinds), dialect)
-    first = ask(source, (FIRST[kind](key) for key, kind in kinds.items()))
+    first = ask(source, (FIRST[kind](key) for key, kind in kinds.items()), measure=False)
     return [
         Value(
             key,
@@ -186,7 +186,7 @@ def _elements(source: Link, key: bytes, kind: str, reply: Reply) -> Iterator[Seq
             yield elements
         if following is None:
             return
-        (reply,) = ask(source, [following])
+        (reply,) = ask(source, [following], measure=False)
 
 
 def _next_range(key: bytes, kind: str, start: int, elements: Sequence[Reply]) -> Command:

@@ -137,7 +137,8 @@ def _only_watches(fields: Mapping[str, str]) -> bool:
     command = fields.get("cmd", "").partition("|")[0].lower()
     age, idle = (replies.number(fields, name) for name in ("age", "idle"))
     has_only_begun = command in BEGINNING and idle > 0 and age - idle <= 1
-    return command in WATCHING and not has_only_begun
+    is_ours = fields.get("name") == replies.CLIENT_NAME
+    return command in WATCHING and (is_ours or not has_only_begun)
 
 
 def is_watched(listed_clients: str) -> bool:

@@ -15,6 +15,7 @@ from sturdis.jobs import history, lists, reader, scripts
 from sturdis.jobs.lists import WINDOW, ListCursor
 from sturdis.queues import lookup
 from sturdis.queues.undo_file import Export
+from sturdis.redis import budget
 from sturdis.redis.client import Link, RefusedError
 from sturdis.replies import Reply, strings, text
 
@@ -156,6 +157,7 @@ class Change:
 
     def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
         """Change the jobs of each state, and yield each step; errors as for `change`."""
+        budget.of(self.link).is_changing = True
         for state, jobs in places.items():
             self._state = state
             if self._file and not self._is_recorded:

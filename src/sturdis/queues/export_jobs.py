@@ -19,7 +19,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_file import ExportFile
 from sturdis.jobs.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
 from sturdis.jobs.lists import ListWalk, without_markers
-from sturdis.jobs.reader import BATCH, ReadJob, read_jobs
+from sturdis.jobs.reader import BATCH, ReadJob, read_jobs, skipping_large
 from sturdis.jobs.releases import BULL
 from sturdis.queues.export_index import Index, Ranked
 from sturdis.redis.client import KEYS_A_STEP, Link, ask, steps
@@ -48,6 +48,8 @@ class Tally(Struct):
     """Queues that are not in the export, but have children that an exported parent waits for."""
     unwritable: dict[Queue, set[bytes]] = field(default_factory=dict)
     """The ids of jobs of Bull that are named like keys of BullMQ, and were left out."""
+    unread: set[bytes] | None = None
+    """The keys of jobs that the server had no room to send; None if that ends the export."""
 
 
 class JobExporter:
@@ -126,7 +128,10 @@ class JobExporter:
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
         """Yield the jobs that exist, in the order of `ids`."""
-        return read_jobs(self.link, queue, ids)
+        read, unread = partial(read_jobs, self.link, queue), self.tally.unread
+        if unread is None:
+            return read(ids)
+        return skipping_large(read, ids, lambda job: unread.add(queue.key(job)))
 
     def write_queue(self, queue: Queue) -> None:
         """Write a queue's jobs, except for parents that wait for children."""

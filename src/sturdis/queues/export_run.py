@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.coverage import Coverage
@@ -21,6 +22,7 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import Reply
+from sturdis.units import counted
 
 SCHEDULER_ATTEMPTS = 50
 """Reads of a scheduler without a next job: older releases add that job in a second command."""
@@ -46,8 +48,9 @@ def export(
     *,
     server: str = "",
     progress: Callable[[int], None] = lambda _jobs: None,
+    skips_large: bool = False,
 ) -> Exported:
-    """Save queues in a new file. If a master or database is missing, the file says so.
+    """Save queues in a new file. If a master, database or job is missing, the file says so.
 
     Args:
         link: The connection. If its address names a database, only that one is searched.
@@ -55,6 +58,7 @@ def export(
         names: The queues; none: all.
         server: The name of the server for the header, without credentials.
         progress: Called after each step with the number of jobs that are written.
+        skips_large: Whether to leave out jobs that the server has no room to send, or to fail.
 
     Raises:
         UsageError: `usage`: a named queue does not exist.
@@ -65,7 +69,12 @@ def export(
     with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
         snapshots, coverage = discovery.find(masters, names)
         majors = {snapshot.queue: major_of(snapshot) for snapshot in snapshots}
-        tally = write_queues(masters, majors, file, progress)
+        tally = write_queues(
+            masters, majors, file, progress, Tally(unread=set() if skips_large else None)
+        )
+        if tally.unread:
+            gap = f"{counted(len(tally.unread), 'job')} not read, for lack of free memory"
+            coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
     return Exported([snapshot.queue for snapshot in snapshots], tally, coverage, size)
 
@@ -76,10 +85,14 @@ def major_of(found: QueueSnapshot) -> int:
 
 
 def write_queues(
-    masters: Masters, majors: Mapping[Queue, int], file: ExportFile, progress: Callable[[int], None]
+    masters: Masters,
+    majors: Mapping[Queue, int],
+    file: ExportFile,
+    progress: Callable[[int], None],
+    tally: Tally | None = None,
 ) -> Tally:
     """Write queues, each given with its release; `progress` and errors as for `export`."""
-    tally = Tally()
+    tally = tally or Tally()
     for master, db, group in by_location(masters, majors):
         with queues.selected(master, db), spill(export_index.SCHEMA) as database:
             index = export_index.Index(database, group)

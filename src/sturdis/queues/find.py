@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate, chain, groupby, islice
 
 from msgspec import Struct, field
@@ -19,7 +20,7 @@ from sturdis.queues.changes import Action
 from sturdis.queues.data_filter import DataFilter, UnevaluableError
 from sturdis.queues.undo_file import Export
 from sturdis.queues.where import Condition
-from sturdis.redis import queues
+from sturdis.redis import budget, queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 
@@ -110,6 +111,13 @@ class Unevaluated(Struct):
 
     reasons: dict[bytes, str] = field(default_factory=dict)
     """Why, by id."""
+    unread: int = 0
+    """How many of them the server had no room to send."""
+
+    def skip(self, job: bytes) -> None:
+        """Note a job that the server has no room to send."""
+        self.reasons[job] = budget.NO_ROOM.text
+        self.unread += 1
 
 
 class Found(Struct, frozen=True):
@@ -174,7 +182,8 @@ def find_everywhere(
                     _matching(link, queue, search, count, queue_unevaluated), most - len(matches)
                 )
             ]
-            matches += ((queue, match) for match in complete(link, queue, batch))
+            matches += ((queue, match) for match in complete(link, queue, batch, queue_unevaluated))
+        unevaluated.unread += queue_unevaluated.unread
         unevaluated.reasons |= {
             queue.key(job): why for job, why in queue_unevaluated.reasons.items()
         }
@@ -189,12 +198,15 @@ def _matching(
     unevaluated: Unevaluated | None,
 ) -> Iterator[Found]:
     now_ms, total, yielded = time.time_ns() // 1_000_000, 0, set()
-    fields = search.fields
+    read = partial(reader.read_fields, link, queue, names=search.fields)
+    unevaluated = unevaluated or Unevaluated()
     for state in search.parts:
         for places in _candidates(link, queue, state, search.ids):
             total += len(places)
             searched(total)
-            for job in chain.from_iterable(reader.read_fields(link, queue, [*places], fields)):
+            for job in chain.from_iterable(
+                reader.skipping_large(read, [*places], unevaluated.skip)
+            ):
                 if job.id in yielded or not job.is_genuine:
                     continue
                 try:
@@ -204,8 +216,7 @@ def _matching(
                         yielded.add(job.id)
                         yield Found(state, replace(job, place=places[job.id]))
                 except UnevaluableError as error:
-                    if unevaluated is not None:
-                        unevaluated.reasons[job.id] = str(error)
+                    unevaluated.reasons[job.id] = str(error)
 
 
 def _with_failure_time(job: Job, state: str, place: bytes) -> Job:
@@ -223,13 +234,16 @@ def _candidates(
     return lists.places(link, queue, state, SEARCHED_AT_ONCE)
 
 
-def complete(link: Link, queue: Queue, found: Sequence[Found]) -> list[Found]:
-    """Return the jobs with all their fields, without those that are gone.
+def complete(
+    link: Link, queue: Queue, found: Sequence[Found], unevaluated: Unevaluated | None = None
+) -> list[Found]:
+    """Return the jobs with all their fields, without those that are gone or too large to read.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    batches = reader.read_fields(link, queue, [match.job.id for match in found])
+    read, ids = partial(reader.read_fields, link, queue), [match.job.id for match in found]
+    batches = reader.skipping_large(read, ids, unevaluated.skip) if unevaluated else read(ids)
     by_id = {job.id: job for job in chain.from_iterable(batches)}
     return [Found(match.state, by_id[match.job.id]) for match in found if match.job.id in by_id]
 

@@ -4,12 +4,13 @@ import asyncio
 import time
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from uuid import uuid4
 
 from bullmq import Queue, Worker
 from bullmq.job import Job
-from redis.asyncio import Redis
+from redis.asyncio import Connection, Redis
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
@@ -19,6 +20,7 @@ from sturdis.address import Address
 from sturdis.bullmq import keys
 from sturdis.facts import JobRun, Refused, Unseen
 from sturdis.redis import redis_py
+from sturdis.redis.client import SET_NAME
 from sturdis.redis.redis_py import error_line
 from sturdis.replies import ErrorReply
 
@@ -150,4 +152,12 @@ def _client(address: Address) -> Redis:
         decode_responses=True,
         retry=Retry(NoBackoff(), 0),
         socket_timeout=REPLY_SECONDS,
+        redis_connect_func=_connect,
     )
+
+
+async def _connect(connection: Connection) -> None:
+    await connection.on_connect()
+    await connection.send_command(*SET_NAME)
+    with suppress(ResponseError):
+        await connection.read_response()

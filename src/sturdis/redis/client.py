@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from itertools import chain, islice
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import hiredis
 
@@ -20,73 +20,23 @@ from sturdis.bullmq.text import to_bytes
 from sturdis.commands import Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.facts import Unseen
-from sturdis.invocation import sturdis
-from sturdis.redis import tls
+from sturdis.redis import budget, tls
 from sturdis.redis.bounded import BoundedSocket, UnboundedReplyError
-from sturdis.replies import Command, ErrorReply, Reply, text
+from sturdis.redis.link_errors import (
+    CONNECT_SECONDS,
+    PROTECTED,
+    TOO_MANY,
+    connection_closed,
+    connection_lost,
+    connection_refused,
+    login_refused,
+    not_heard,
+    quota_used_up,
+    unreachable,
+)
+from sturdis.replies import CLIENT_NAME, Command, ErrorReply, Reply, text
 from sturdis.slots import tag_of
-
-CONNECT_SECONDS = 3.0
-"""Longest wait for a connection."""
-
-
-def unreachable(address: Address, error: OSError) -> TargetError:
-    """Return the error that there is no connection."""
-    if isinstance(error, TimeoutError):
-        reason = f"no connection within {CONNECT_SECONDS:.0f} s"
-    else:
-        reason = error.strerror or str(error)
-    place = "the socket's path and permissions" if address.path else "host and port"
-    return TargetError(
-        "target.unreachable",
-        f"nothing accepts connections at {address}",
-        why=reason,
-        do=f"check {place}; `{sturdis()} up` starts a server on this machine",
-    )
-
-
-def login_refused(address: Address, reply: ErrorReply) -> AccessError:
-    """Return the error that the user name or password is refused."""
-    user = "unix://USER@/PATH" if address.path else "redis://USER@HOST:PORT"
-    return AccessError(
-        "access.denied",
-        f"{address} refuses the login",
-        why=reply.text + _password_hint(address.password or ""),
-        do=f"set the password with REDISCLI_AUTH or --password-file FILE, and the user in {user}",
-    )
-
-
-def _password_hint(password: str) -> str:
-    """Return a hint if the password has white space or quotes around it; otherwise ""."""
-    if password != password.strip():
-        end = "ends" if password[-1].isspace() else "begins"
-        return f"\nthe password {end} with white space, which is sent as part of it"
-    if password[1:] and password[0] == password[-1] and password[0] in "'\"":
-        return "\nthe password is in quotes, which are sent as part of it"
-    return ""
-
-
-def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
-    """Return the error that the server accepted the connection, but refused its first commands."""
-    return TargetError(
-        "target.refused",
-        f"{address} refused to open the connection",
-        why=reply.text,
-        do=f"a script blocks the server: `{sturdis()} doctor` with the address without its "
-        "database says how to end it"
-        if reply.text.startswith("BUSY")
-        else "check the number of the database, and the user's ACL",
-    )
-
-
-def quota_used_up(address: Address, reply: ErrorReply) -> TargetError:
-    """Return the error that the provider refuses commands until its quota renews."""
-    return TargetError(
-        "target.quota",
-        f"{address} refuses commands: the plan's quota is used up",
-        why=reply.text,
-        do=providers.RAISE_QUOTA,
-    )
+from sturdis.units import printable
 
 
 def sentinel(address: Address, commands: Commands) -> TargetError:
@@ -96,17 +46,6 @@ def sentinel(address: Address, commands: Commands) -> TargetError:
         f"{address} is a Sentinel, not a server with data",
         why="INFO reports the mode sentinel",
         do=f"{commands.redis('sentinel', 'masters')}    shows the ip and port to verify instead",
-    )
-
-
-def not_heard(address: Address, why: str) -> TargetError:
-    """Return the error that something listens at the address, but does not answer as Redis."""
-    return TargetError(
-        "target.silent",
-        f"{address} accepts connections but does not answer as Redis",
-        why=why,
-        do="check that it is the port of a Redis, and that the server is not suspended. A slow "
-        "command or CLIENT PAUSE ALL ends by itself: wait, since a restart may lose jobs",
     )
 
 
@@ -121,39 +60,6 @@ def allowed(reply: Reply, refusal: str, do: str) -> Reply:
     return reply
 
 
-def connection_lost(address: Address, why: str) -> TargetError:
-    """Return the error that an open connection broke."""
-    if why.startswith(TOO_MANY):
-        return TargetError(
-            "target.lost",
-            f"{address} accepts no more connections: maxclients is reached",
-            why=why,
-            do="restart the application with the most connections, not the server; then "
-            f"`{sturdis()} doctor` shows who holds the rest",
-        )
-    if why.startswith(PROTECTED):
-        return TargetError(
-            "target.lost",
-            f"{address} refuses clients from other machines",
-            why="DENIED: it runs in protected mode, since it has no password",
-            do="set one from the server's own machine or container: `redis-cli config set "
-            "requirepass PASSWORD`, and in its configuration. Every client then needs it",
-        )
-    return TargetError(
-        "target.lost",
-        f"the connection to {address} broke",
-        why=why,
-        do=f"try again; `{sturdis()} verify` shows whether the server is healthy",
-    )
-
-
-def connection_closed(address: Address, why: str) -> TargetError:
-    """Return the error that the other side closed the connection before any reply."""
-    if address.tls is not None:
-        return tls.refused_certificate(address, why)
-    return tls.expected(address) or connection_lost(address, why)
-
-
 REPLY_SECONDS = 5.0
 """Longest wait for a reply, unless the command blocks."""
 
@@ -166,11 +72,8 @@ READ_BYTES = 64 << 10
 INCOMPLETE = object()
 """What hiredis returns while a reply has not arrived whole."""
 
-TOO_MANY = "ERR max number of clients"
-"""Prefix of the error with which a server at `maxclients` rejects any connection."""
-
-PROTECTED = "DENIED"
-"""Prefix of the error with which a server in protected mode rejects a connection."""
+SET_NAME = ("HELLO", "2", "SETNAME", CLIENT_NAME)
+"""Unlike CLIENT SETNAME, HELLO is open to every user."""
 
 LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
 """Prefixes of authentication errors."""
@@ -232,6 +135,7 @@ class Link(AbstractContextManager["Link"]):
             self._log_in()
             if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
                 raise not_heard(address, f"its reply to PING is {text(reply)[:40]!r}")
+            self.call(*SET_NAME)
             opened.settimeout(reply_seconds)
         except SturdisError:
             self.close()
@@ -513,27 +417,51 @@ class RefusedError(Exception):
     """The server refused a command. The message contains its error reply."""
 
 
-class Connection(Protocol):
-    """A `Link` or a `ReconnectingLink`."""
+class NoRoomError(RefusedError):
+    """A command was not sent, since its reply might not fit into the server's free memory."""
 
-    def call_all(self, commands: Sequence[Command]) -> Sequence[Reply]:
-        """Return the replies to several commands."""
+    def __init__(self, command: Command) -> None:
+        subject = "CLIENT LIST" if command[0] == "CLIENT" else printable(_key_of(command))
+        super().__init__(f"{subject} was not read: {budget.NO_ROOM.text}")
 
 
-def ask(connection: Connection, commands: Iterable[Command]) -> list[Reply]:
-    """Return the replies to any number of commands.
+Connection = budget.Connection
+
+
+def ask(
+    connection: Connection, commands: Iterable[Command], *, measure: bool = True
+) -> list[Reply]:
+    """Return the replies to any number of commands, within the server's budget for replies.
+
+    Without `measure`, the caller has seen to that.
 
     Raises:
-        RefusedError: A command was refused, unless its key cannot be BullMQ's.
+        RefusedError: As for `checked`.
     """
     replies: list[Reply] = []
     remaining = iter(commands)
     while sent := tuple(islice(remaining, AT_ONCE)):
-        replies += connection.call_all(sent)
-        for command, reply in zip(sent, replies[-len(sent) :], strict=True):
-            if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
-                raise RefusedError(f"{command[0]!s} is refused: {reply.text}")
+        received = budget.call_all(connection, sent) if measure else connection.call_all(sent)
+        replies += map(checked, sent, received)
     return replies
+
+
+def checked(command: Command, reply: Reply) -> Reply:
+    """Return the reply to a command.
+
+    Raises:
+        NoRoomError: The command was not sent.
+        RefusedError: It was refused, unless its key cannot be BullMQ's.
+    """
+    if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
+        if reply is budget.NO_ROOM:
+            raise NoRoomError(command)
+        raise RefusedError(f"{command[0]!s} is refused: {reply.text}")
+    return reply
+
+
+def _key_of(command: Command) -> str:
+    return text(command[1]) if isinstance(command[1], bytes) else str(command[1])
 
 
 def _is_foreign(command: Command, reply: ErrorReply) -> bool:
@@ -542,7 +470,7 @@ def _is_foreign(command: Command, reply: ErrorReply) -> bool:
     It has another type, or is on another cluster node without a hash tag, which queues need.
     """
     if reply.text.startswith(("MOVED", "ASK")):
-        return not tag_of(text(command[1]) if isinstance(command[1], bytes) else str(command[1]))
+        return not tag_of(_key_of(command))
     return reply.text.startswith(("WRONGTYPE", "CROSSSLOT"))
 
 
@@ -583,7 +511,7 @@ def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator
     Raises:
         TargetError: The server does not answer, or `target.refused`.
     """
-    cursor = b"0"
+    cursor, at_once = b"0", budget.page(link, at_once)
     while True:
         (step,) = link.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
         if isinstance(step, ErrorReply):

@@ -68,6 +68,11 @@ class ClusterLink(Link):
         self._reply_seconds = reply_seconds
         super().__init__(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
+    @property
+    def other_nodes(self) -> list[Link]:
+        """The connections to the nodes that commands have been redirected to."""
+        return [*self._nodes.values()]
+
     def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
         """Return the replies to several commands, each from the node that serves its keys.
 

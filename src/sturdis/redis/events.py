@@ -1,20 +1,26 @@
 """Reads BullMQ's events streams. The queue's database must be selected.
 
-Every function raises `RefusedError` if the user may not read the stream.
+Every function raises `RefusedError` if the user may not read the stream, and `NoRoomError` if
+the server has too little free memory to send its events.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Literal
 
 from msgspec import Struct
 
-from sturdis.bullmq.events import Event, order, parse
+from sturdis.bullmq.events import Event, just_after, just_before, order, parse
 from sturdis.bullmq.queues import Queue
-from sturdis.redis.client import Connection, ask
-from sturdis.replies import Command, count
+from sturdis.redis import budget, ranges
+from sturdis.redis.client import Connection, NoRoomError, ask, checked
+from sturdis.replies import Command, Reply, count
 
 PAGE = 1_000
 """Events that one command reads: other clients wait about 1 ms."""
+
+TAKEN_BYTES = 2 << 20
+"""Where `take` stops: events hold the jobs' return values."""
 
 Break = Literal["", "trimmed", "reset", "rollback"]
 """Why an event is missing from a stream.
@@ -41,18 +47,44 @@ class Extent(Struct, frozen=True):
         return "reset" if self.is_untrimmed else "trimmed"
 
 
-def ask_newest(queue: Queue, number: int) -> Command:
-    """Return the command whose reply `parse` turns into the latest events, the newest first."""
-    return ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number)
+def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[list[Event] | None]:
+    """Yield the latest events of each queue, the newest first; None if there is no room for them.
+
+    There may be fewer than `number` if they are large.
+    """
+    commands = [("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number) for queue in queues]
+    for events in _read_ranges(link, commands):
+        try:
+            yield take(events, number)
+        except NoRoomError:
+            yield None
+
+
+def take(events: Iterable[Event], number: int) -> list[Event]:
+    """Return the first events: `number` of them, or as few as two if they are large."""
+    taken, size = [], 0
+    for event in islice(events, number):
+        taken.append(event)
+        size += sum(map(len, event.fields.values()))
+        if size > TAKEN_BYTES and len(taken) > 1:
+            break
+    return taken
+
+
+def last_id(link: Connection, queue: Queue, until: str = "+") -> str:
+    """Return the id of the newest event up to an id; empty if there is none."""
+    (events,) = _read_ranges(link, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
+    return next((event.id for event in events), "")
 
 
 def extent(link: Connection, queue: Queue) -> Extent:
     """Return which events a queue's stream holds."""
     key = queue.key("events")
-    oldest, newest = map(
-        parse, ask(link, [("XRANGE", key, "-", "+", "COUNT", 1), ask_newest(queue, 1)])
-    )
-    (reply,) = link.call_all([("XINFO", "STREAM", key)])
+    ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
+    oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
+    reply = None
+    if not any(event.is_cut for event in (*oldest, *newest)):  # XINFO returns both, whole
+        (reply,) = link.call_all([("XINFO", "STREAM", key)])
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
         info, is_missing = {}, ask(link, [("EXISTS", key)]) == [0]
     else:
@@ -73,17 +105,44 @@ def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
 
     Trimming removes the oldest events first, so all later events are then present too.
     """
-    commands = [("XRANGE", queue.key("events"), event_id, event_id) for event_id in {*event_ids}]
-    return all(event_ids) and all(map(parse, ask(link, commands)))
+    key = queue.key("events")
+    commands = [("XRANGE", key, event_id, event_id, "COUNT", 1) for event_id in {*event_ids}]
+    return all(event_ids) and all(take(events, 1) for events in _read_ranges(link, commands))
 
 
 def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
     """Yield the events after one id, or from the oldest, up to another."""
-    while last == "+" or order(after) < order(last):
-        start = f"({after}" if after else "-"
-        (reply,) = ask(link, [("XRANGE", queue.key("events"), start, last, "COUNT", PAGE)])
-        events = parse(reply)
+    if last == "+" or order(after) < order(last):
+        yield from read_range(link, queue, "XRANGE", just_after(after), last)
+
+
+def read_range(
+    link: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
+) -> Iterator[Event]:
+    """Yield the events from one id to another, including both."""
+    (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE)])
+    yield from events
+
+
+def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
+    """Read the first page of each range at once, and the later ones when they are needed."""
+    replies = budget.call_all(link, commands, is_divisible=True)
+    return [_continued(link, *asked) for asked in zip(commands, replies, strict=True)]
+
+
+def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
+    verb, key, _first, *rest = command
+    while True:
+        if reply is budget.NO_ROOM:
+            entries, has_more = ranges.first_page(link, command)
+            events = parse(entries)
+        else:
+            events = parse(checked(command, reply))
+            has_more = len(events) == command[-1]
         yield from events
-        if len(events) < PAGE:
+        if not has_more:
             return
-        after = events[-1].id
+        following = just_after if verb == "XRANGE" else just_before
+        command = (verb, key, following(events[-1].id), *rest)
+        if reply is not budget.NO_ROOM:
+            (reply,) = budget.call_all(link, [command], is_divisible=True)

@@ -1,19 +1,18 @@
 """Substitutes for commands that providers often deny: MEMORY USAGE and CLIENT LIST."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from contextlib import suppress
 
 from sturdis.facts import Unseen
+from sturdis.redis import ranges
 from sturdis.redis.client import Connection, Link, RefusedError, ask, info
-from sturdis.replies import Command, ErrorReply, Reply, count, number, strings
+from sturdis.replies import ErrorReply, Reply, count, number, strings
 
 Key = str | bytes
 
 ELEMENTS = 20
 """Number of elements sampled to estimate a key's size; enough for all fields of a job."""
-
-KEYS_AT_ONCE = 50
-"""Keys whose contents are in memory together."""
 
 KEY_BYTES, ELEMENT_BYTES = 64, 4
 """Approximate overhead in bytes of a key and of an element."""
@@ -50,48 +49,49 @@ def lacks_command(reply: Reply) -> bool:
 
 def estimated_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
     """Return the bytes of each key by a sample of its elements; 0 if it cannot be read."""
-    sizes: list[int] = []
-    for start in range(0, len(keys), KEYS_AT_ONCE):
-        batch = keys[start : start + KEYS_AT_ONCE]
-        kinds = link.call_all([("TYPE", key) for key in batch])
-        commands_by_key = [_questions(key, kind) for key, kind in zip(batch, kinds, strict=True)]
-        replies = iter(
-            link.call_all([command for commands in commands_by_key for command in commands])
-        )
-        for key, kind, commands in zip(batch, kinds, commands_by_key, strict=True):
-            sizes.append(
-                KEY_BYTES + len(key) + _bytes(kind, *islice(replies, 2)) if commands else 0
-            )
+    kinds = dict(zip(keys, link.call_all([("TYPE", key) for key in keys]), strict=True))
+    existing = [key for key, kind in kinds.items() if kind in LENGTHS]
+    lengths = link.call_all([(LENGTHS[kinds[key]], key) for key in existing])
+    samples = _field_sizes(link, [key for key in existing if kinds[key] == b"hash"])
+    sizes = {}
+    for key, length in zip(existing, map(count, lengths), strict=True):
+        sample = samples.get(key) or _element_sizes(link, key, kinds[key])
+        mean = ELEMENT_BYTES + sum(sample) / len(sample) if sample else 1
+        sizes[key] = KEY_BYTES + len(key) + round(length * mean)
+    return [sizes.get(key, 0) for key in keys]
+
+
+LENGTHS: Mapping[Reply, str] = {
+    b"string": "STRLEN", b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD",
+    b"stream": "XLEN",
+}  # fmt: skip
+
+
+def _field_sizes(link: Connection, keys: Sequence[Key]) -> dict[Key, list[int]]:
+    """Return the bytes of some fields of each hash. Their values may be too large to read."""
+    names = [*map(strings, link.call_all([("HRANDFIELD", key, ELEMENTS) for key in keys]))]
+    fields = [(key, name) for key, sample in zip(keys, names, strict=True) for name in sample]
+    lengths = link.call_all([("HSTRLEN", *field) for field in fields])
+    sizes = defaultdict(list)
+    for (key, name), length in zip(fields, lengths, strict=True):
+        sizes[key].append(ELEMENT_BYTES + len(name) + count(length))
     return sizes
 
 
-QUESTIONS: Mapping[Reply, tuple[str, Command]] = {
-    b"string": ("STRLEN", ("GETRANGE", 0, 0)),
-    b"hash": ("HLEN", ("HSCAN", 0, "COUNT", ELEMENTS)),
-    b"list": ("LLEN", ("LRANGE", 0, ELEMENTS - 1)),
-    b"set": ("SCARD", ("SRANDMEMBER", ELEMENTS)),
-    b"zset": ("ZCARD", ("ZRANGE", 0, ELEMENTS - 1)),
-    b"stream": ("XLEN", ("XREVRANGE", "+", "-", "COUNT", ELEMENTS)),
-}
-"""For each type, the commands for a key's length and for some of its elements, without the key."""
-
-
-def _questions(key: Key, kind: Reply) -> tuple[Command, ...]:
-    if kind not in QUESTIONS:
-        return ()
-    length, (read, *arguments) = QUESTIONS[kind]
-    return (length, key), (read, key, *arguments)
-
-
-def _bytes(kind: Reply, length: Reply, sample: Reply) -> int:
-    if not isinstance(sample, tuple):
-        return count(length)
-    elements: Sequence[Reply] = sample
-    if kind == b"hash":  # a cursor, then names and values in turn
-        words = strings(sample[1])
-        elements = [*zip(words[::2], words[1::2], strict=True)]
-    sampled = sum(ELEMENT_BYTES + len(string) for string in _strings(elements))
-    return sampled * count(length) // max(1, len(elements))
+def _element_sizes(link: Connection, key: Key, kind: Reply) -> list[int]:
+    elements: Sequence[Reply] = ()
+    with suppress(RefusedError):
+        if kind == b"list":
+            elements = ranges.first_page(link, ("LRANGE", key, 0, ELEMENTS - 1)).entries
+        elif kind == b"stream":
+            elements = ranges.first_page(
+                link, ("XREVRANGE", key, "+", "-", "COUNT", ELEMENTS)
+            ).entries
+        elif kind == b"set":
+            elements = strings(ask(link, [("SRANDMEMBER", key, ELEMENTS)])[0])
+        elif kind == b"zset":
+            elements = strings(ask(link, [("ZRANGE", key, 0, ELEMENTS - 1)])[0])
+    return [sum(map(len, _strings(element))) for element in elements]
 
 
 def _strings(reply: Reply) -> Iterator[bytes]:

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from sturdis import former
 from sturdis.bullmq import queues
-from sturdis.bullmq.events import parse
 from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
 from sturdis.facts import Unseen
+from sturdis.redis import events
 from sturdis.redis.client import (
     KEYS_A_STEP,
     Connection,
@@ -27,7 +27,7 @@ from sturdis.redis.client import (
     steps,
 )
 from sturdis.redis.fallbacks import key_sizes
-from sturdis.replies import Command, Reply, count, number, parts, text
+from sturdis.replies import CLIENT_NAME, Command, Reply, count, number, parts, text
 
 LOOKED_AT = 500
 """Number of queues that are read in one batch, between checks of the time limit."""
@@ -213,7 +213,7 @@ def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapsh
     return snapshot
 
 
-EVENTS_A_STEP, EVENT_STEPS = 500, 40
+MAX_PAUSE_EVENTS = 20_000
 """How many events are searched for the end of a pause: twice as many as BullMQ keeps by default."""
 
 
@@ -225,16 +225,11 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     pause = queues.pause_of(note)
     if pause is None or not (start := pause.first_event):
         return False
-    for _step in range(EVENT_STEPS):
-        command = ("XRANGE", queue.key("events"), start, "+", "COUNT", EVENTS_A_STEP)
-        (reply,) = link.call_all([command])  # a refusal leaves the note as it is
-        events = parse(reply)
-        if any(event.kind == "resumed" for event in events):
-            return True
-        if len(events) < EVENTS_A_STEP:
-            break
-        start = f"({events[-1].id}"
-    return False
+    later = islice(events.read_range(link, queue, "XRANGE", start, "+"), MAX_PAUSE_EVENTS)
+    try:
+        return any(event.kind == "resumed" for event in later)
+    except RefusedError:  # the note stays as it is
+        return False
 
 
 def _with_jobs(
@@ -301,7 +296,8 @@ def workers(link: Connection) -> list[WorkerConnection]:
             " ".join(filter(None, (fields.get("lib-name"), fields.get("lib-ver")))),
         )
         for fields in connections
-        if fields.get("name") or fields.get("cmd", "").lower() in WORKERS_WAIT_IN
+        if fields.get("name", "") not in ("", CLIENT_NAME)
+        or fields.get("cmd", "").lower() in WORKERS_WAIT_IN
     ]
 
 

@@ -2,57 +2,45 @@
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
+from itertools import islice
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.events import parse
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, judge
-from sturdis.redis.client import Connection, ask, ask_each
+from sturdis.redis import events
+from sturdis.redis.client import Connection, RefusedError, ask, ask_each
 from sturdis.replies import Command, Reply, count, strings, text
 
 GRACE_MS = 10_000
 """Milliseconds past its due time before a scheduler can count as dead."""
 
-EVENTS = 500
-"""Events in a page."""
-
 ENDS = 1_000
 """Entries at each end of a list that are searched for a scheduler's job."""
 
-_FETCHED = (b"active", b"completed", b"failed")
+_FETCHED = ("active", "completed", "failed")
 _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
-
-
-def events(link: Connection, queue: Queue, pages: int) -> Iterator[tuple[int, dict[bytes, bytes]]]:
-    """Yield time in ms and fields of a queue's events, the newest first; none if it is refused."""
-    end = "+"
-    for _page in range(pages):
-        (reply,) = link.call_all([("XREVRANGE", queue.key("events"), end, "-", "COUNT", EVENTS)])
-        page = parse(reply)
-        # Pages overlap by one.
-        yield from ((event.time_ms, dict(event.fields)) for event in page if event.id != end)
-        if len(page) < EVENTS:
-            return
-        end = page[-1].id
 
 
 class Runs:
     """Shows from a queue's latest events which scheduled jobs were fetched. Reads lazily."""
 
-    def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
-        self._link, self._queue, self._pages = link, queue, pages
+    def __init__(self, link: Connection, queue: Queue, depth: int = 1_000) -> None:
+        self._link, self._queue, self._depth = link, queue, depth
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:
         """Whether each job in the events was fetched, and the oldest event's time in ms."""
         fetched: dict[bytes, bool] = {}
         since_ms = math.inf
-        for time_ms, fields in events(self._link, self._queue, self._pages):
-            since_ms = time_ms
-            if (job := fields.get(b"jobId", b"")).startswith(layout.SCHEDULED):
-                fetched[job] = fetched.get(job) or fields.get(b"event") in _FETCHED
+        latest = events.read_range(self._link, self._queue, "XREVRANGE", "+", "-")
+        with suppress(RefusedError):  # `has_run` is then unknown
+            for event in islice(latest, self._depth):
+                since_ms = event.time_ms
+                if event.job and event.job.startswith(layout.SCHEDULED):
+                    fetched[event.job] = fetched.get(event.job) or event.kind in _FETCHED
         return fetched, since_ms
 
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:

@@ -121,7 +121,7 @@ def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
         changed[db, key] = b""
         if kind in READS:
             command, *words = READS[kind]
-            (items,) = ask(link, ((command, key, *words),))
+            (items,) = ask(link, ((command, key, *words),), measure=False)
             changed[db, key] = writer.plain_record(kind, key, strings(items))
     return changed
 

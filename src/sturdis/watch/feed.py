@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from sturdis.bullmq import events as bullmq_events
 from sturdis.bullmq import layout
 from sturdis.bullmq.events import Event
 from sturdis.bullmq.queues import Queue, QueueSnapshot, unfinished
@@ -108,8 +107,7 @@ class Feed:
             queue, is_new, past = snapshot.queue, not known(snapshot.queue), []
             with queues.selected(link, queue.db):
                 if is_new and snapshot.events:
-                    (reply,) = ask(link, [events.ask_newest(queue, depth)])
-                    past = bullmq_events.parse(reply)[::-1]
+                    past = (next(events.newest(link, [queue], depth)) or [])[::-1]
                 tally = tally_of(queue, past[0].time_ms / 1000 if past else None)
                 self.tallies[queue] = tally
                 # A working scheduler always has a pending job, so an empty queue needs no read.
@@ -206,7 +204,8 @@ class Feed:
                 behind = {batch.queue for batch in batches if batch.has_more}
         except RefusedError as error:
             self.refusal, behind = str(error), set(counts)
-        for queue in behind:
+        self.refusal = self.refusal or next(iter(follower.unread.values()), "")
+        for queue in behind | follower.unread.keys():
             self.tallies[queue].miss_events(self.now)
         return counts
 

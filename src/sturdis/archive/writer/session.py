@@ -37,7 +37,7 @@ from sturdis.archive.writer.stamps import Stamp
 from sturdis.archive.writer.succession import Successor
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.invocation import sturdis
-from sturdis.redis import client
+from sturdis.redis import link_errors
 
 if TYPE_CHECKING:
     from sturdis.archive.writer.archiver import Archiver
@@ -146,7 +146,7 @@ class Session:
                 try:
                     self._follow(server, pending)
                 except StreamError as error:
-                    raise client.not_heard(archiver.address, str(error)) from error
+                    raise link_errors.not_heard(archiver.address, str(error)) from error
                 finally:
                     if not archiver.lease.is_lost:
                         self._flush(pending)
@@ -158,7 +158,9 @@ class Session:
         if isinstance(answer, FullResync):
             return self._start_chain(server, answer), True
         if known is None:
-            raise client.not_heard(self._archiver.address, "it answered PSYNC ? with +CONTINUE")
+            raise link_errors.not_heard(
+                self._archiver.address, "it answered PSYNC ? with +CONTINUE"
+            )
         if answer.history != known.history and self._archiver.known != known.chain:
             succession.require_silent(self._archiver.store, self._stop)
             self._archiver.lease.confirm()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
+from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.coverage import LOG_SECONDS
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import completion
@@ -17,7 +18,7 @@ from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.units import counted, human_bytes, printable
+from sturdis.units import counted, human_bytes, listed, printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -50,7 +51,7 @@ def export(
     """Save whole queues in a file, for `queues restore`.
 
     Without a QUEUE it saves all queues. It only reads, and workers can keep running. Status 3: a
-    master or database is missing from the file.
+    master, database or job is missing from the file.
     """
     from sturdis.bullmq.queues import named
     from sturdis.queues import export_run
@@ -61,7 +62,9 @@ def export(
         place.opened(output, target, *verb, reads_only=True) as (link, server, _commands),
         job_progress(output, "exported {:,} jobs") as progress,
     ):
-        exported = export_run.export(link, file, names, server=server, progress=progress)
+        exported = export_run.export(
+            link, file, names, server=server, progress=progress, skips_large=True
+        )
     for warning in _warnings(exported):
         output.warning(warning)
     if output.json:
@@ -106,7 +109,7 @@ def _values(exported: "Exported") -> dict[str, object]:
         ],
         "unknown_keys": tally.unknown_keys.total() + unwritable,
         "unwritable_jobs": unwritable,
-        "children_outside": sorted(map(printable, tally.outside)),
+        "children_outside": sorted(map(escaped, tally.outside)),
         "coverage": exported.coverage.values(),
     }
 
@@ -146,5 +149,8 @@ def _warnings(exported: "Exported") -> "Iterator[str]":
             f"left out {counted(len(ids), 'job')} of {queue} whose ids are keys of BullMQ, so that "
             f"no restore of queues can write them: {names}"
         )
+    if tally.unread:
+        keys = [printable(key.decode(errors="replace")) for key in sorted(tally.unread)]
+        yield f"left out {listed(keys, SHOWN)}; raise maxmemory, and export again"
     if tally.idle_schedulers:
         yield f"{tally.idle_schedulers:,} schedulers have no next job, and will not fire"

@@ -25,7 +25,7 @@ from sturdis.cli.shared.options import AGE, Command, json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.errors import CHECK_FAILED, OK
+from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
 from sturdis.units import listed, printable, shortened
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ def find(
         _Progress() as progress,
     ):
         jobs = finding.find(link, named(queue), search, progress.searched, unevaluated)
-        matches = finding.complete(link, named(queue), list(islice(jobs, limit)))
+        matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
     if output.json:
         jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
         values = _names(named(queue)) | {
@@ -249,7 +249,7 @@ def find(
         output.value(values | _unevaluated_values(unevaluated))
     else:
         _show_found(output, [*map(_line, matches)], limit, progress.total, queue, unevaluated)
-    return OK
+    return UNDETERMINED if unevaluated.unread else OK
 
 
 def _find_everywhere(
@@ -283,7 +283,7 @@ def _find_everywhere(
         _show_found(output, lines, limit, progress.total, where, unevaluated)
         if not coverage.is_complete:
             output.text(f"not all queues are covered: {coverage}")
-    return reading_status(coverage)
+    return UNDETERMINED if unevaluated.unread else reading_status(coverage)
 
 
 def _show_found(
@@ -326,8 +326,8 @@ def _line(match: "Found") -> str:
 
     get = match.job.fields.get
     about = get(b"failedReason") or get(b"data", b"")
-    shown = shortened(printable(headline(about.decode(errors="replace"))), 45)
-    name = shortened(printable(get(b"name", b"").decode(errors="replace")), 12)
+    shown = shortened(escaped(headline(about.decode(errors="replace"))), 45)
+    name = shortened(escaped(get(b"name", b"").decode(errors="replace")), 12)
     job = escaped(match.job.id.decode(errors="replace"))  # not shortened, so that it can be copied
     return f"{match.state:<9} {job:<10} {name:<12} {shown}"
 

@@ -31,7 +31,7 @@ SHOWN = 3
 """Maximum number of ACL LOG entries listed in a finding."""
 
 BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
-"""Commands by which producers, workers and QueueEvents are recognised; `doctor` sends none."""
+"""Commands by which producers, workers and QueueEvents are recognised."""
 
 TOO_MANY_CLIENTS = "max number of clients reached"
 """The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""

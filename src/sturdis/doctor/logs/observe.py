@@ -12,6 +12,7 @@ from sturdis.doctor.logs import clients
 from sturdis.doctor.logs.confirm import ServerNow
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.reach.server import reach
+from sturdis.redis import budget
 from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.replies import Reply
 from sturdis.spec import Spec
@@ -71,7 +72,7 @@ def server_now(
 
 def _workers(link: Link, diagnoses: Diagnoses) -> list[Mapping[str, str]] | None:
     """Return the CLIENT LIST fields of each worker's connection; None if that is refused."""
-    reply = link.call("CLIENT", "LIST")
+    (reply,) = budget.call_all(link, [("CLIENT", "LIST")])
     if not isinstance(reply, bytes):
         return None
     names = {name for queue in diagnoses.queues for name in queue.worker_names}

@@ -26,7 +26,7 @@ from sturdis.jobs.restore.targets import Options, targets
 from sturdis.local import binaries, data_folder, members
 from sturdis.queues.export_run import export
 from sturdis.reach.reached import Reached
-from sturdis.redis import client, queues
+from sturdis.redis import budget, client, queues
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
 from sturdis.replies import Command, Reply, text
@@ -180,13 +180,15 @@ def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[byte
     kinds = dict(zip(keys, client.ask(copy, (("TYPE", key) for key in keys)), strict=True))
     reads = {key: READS[text(kind)] for key, kind in kinds.items() if text(kind) in READS}
     yield from (key for key in keys if key not in reads)
-    values = client.ask(copy, ((read[0], key, *read[1:]) for key, read in reads.items()))
+    values = client.ask(
+        copy, ((read[0], key, *read[1:]) for key, read in reads.items()), measure=False
+    )
     questions = [
         (key, command, answer)
         for key, value in zip(reads, values, strict=True)
         for command, answer in _questions(key, kinds[key], value)
     ]
-    replies = master.call_all([command for _key, command, _answer in questions])
+    replies = budget.call_all(master, [command for _key, command, _answer in questions])
     asked = zip(questions, replies, strict=True)
     yield from dict.fromkeys(key for (key, _command, answer), reply in asked if reply != answer)
 

@@ -7,6 +7,7 @@ from sturdis.doctor.facts import Client, Reconnect, SlowCommand
 from sturdis.doctor.judge.connections import POLL_SECONDS, is_in_first_read, reopened_readers
 from sturdis.facts import Unseen
 from sturdis.local import clock
+from sturdis.redis import budget
 from sturdis.redis.client import Link
 from sturdis.replies import Reply, count, number, text, texts
 
@@ -57,13 +58,16 @@ def follow_readers(
 SLOW_ENTRIES = 64
 """Newest entries of SLOWLOG that are read."""
 
+SLOW_ENTRY_BYTES = 32 * 160
+"""The server keeps 32 arguments of a command, and cuts each."""
+
 SCRIPTS = ("eval", "evalsha")
 
 
 def slow_commands(link: Link, info: Mapping[str, str]) -> list[SlowCommand]:
     """Return the newest entries of SLOWLOG; none if it is refused. `info` has the server's time."""
     now = number(info, "server_time_usec") / 1e6 or time.time()
-    log = link.call("SLOWLOG", "GET", SLOW_ENTRIES)
+    log = link.call("SLOWLOG", "GET", budget.page(link, SLOW_ENTRIES, SLOW_ENTRY_BYTES))
     entries = (_slow_command(entry, now) for entry in (log if isinstance(log, tuple) else ()))
     return [entry for entry in entries if entry]
 

@@ -4,6 +4,7 @@ import math
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, islice
 from typing import TypeVar
@@ -12,15 +13,16 @@ from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
 from sturdis.bullmq import events as bullmq_events
+from sturdis.bullmq.failures import error_line
 from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
-from sturdis.bullmq.signature import headline, signature_id
+from sturdis.bullmq.signature import signature_id
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
 from sturdis.doctor.observe.routine import is_repeating
 from sturdis.jobs import lists
 from sturdis.local import clock
-from sturdis.redis.client import Link, ask, ask_each
-from sturdis.redis.events import ask_newest
+from sturdis.redis.client import Link, NoRoomError, ask_each
+from sturdis.redis.events import extent, newest
 from sturdis.replies import Command, Reply, count, strings, text, texts
 from sturdis.units import shortened
 
@@ -38,9 +40,6 @@ STREAM_EVENTS = 10_000
 
 ALL_EVENTS = 20_000
 """Budget of events to read, divided among the queues of a database."""
-
-EVENT_BYTES = 2 << 20
-"""Most bytes of one queue's events that are read: they contain the jobs' return values."""
 
 JOBS = 20
 """Maximum number of jobs read per queue and state."""
@@ -80,7 +79,7 @@ class _Options(Struct, rename="camel"):
 
 
 def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
-    """Return the histories of as many queues as there is time for, in the given order.
+    """Return the histories of as many queues as there is time and room for, in the given order.
 
     Raises:
         RefusedError: The user may not run a command.
@@ -92,16 +91,20 @@ def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
     for start in range(0, len(found), AT_ONCE):
         if time.monotonic() >= end:
             break
-        histories.update(_read_some(link, found[start : start + AT_ONCE], events, jobs))
+        batch = found[start : start + AT_ONCE]
+        try:
+            histories.update(_read_some(link, batch, events, jobs))
+        except NoRoomError:  # one large job must not hide the other queues
+            for snapshot in batch:
+                with suppress(NoRoomError):
+                    histories.update(_read_some(link, [snapshot], events, jobs))
     return histories
 
 
 def all_events(link: Link, snapshot: QueueSnapshot, now_ms: int) -> list[Event]:
-    """Return a queue's newest events in chronological order, up to about `EVENT_BYTES`."""
-    size = count(link.call("MEMORY", "USAGE", snapshot.queue.key("events")))
-    limit = min(STREAM_EVENTS, _affordable(snapshot.events, size))
-    (reply,) = ask(link, [ask_newest(snapshot.queue, limit)])
-    return [_event(entry, now_ms) for entry in reversed(bullmq_events.parse(reply))]
+    """Return a queue's newest events in chronological order."""
+    (latest,) = newest(link, [snapshot.queue], STREAM_EVENTS)
+    return [_event(entry, now_ms) for entry in reversed(latest or ())]
 
 
 def server_ms(link: Link) -> int:
@@ -122,20 +125,19 @@ def seconds_left(reply: Reply) -> float | None:
 def _read_some(
     link: Link, snapshots: Sequence[QueueSnapshot], events: int, most_jobs: int
 ) -> Iterator[tuple[Queue, History]]:
-    # Not `ask`: some managed servers refuse MEMORY, and the size is then unknown.
-    sizes = link.call_all(
-        [("MEMORY", "USAGE", snapshot.queue.key("events")) for snapshot in snapshots]
-    )
-    asked = [
-        _commands(snapshot.queue, min(events, _affordable(snapshot.events, count(size))), most_jobs)
-        for snapshot, size in zip(snapshots, sizes, strict=True)
-    ]
+    names = [snapshot.queue for snapshot in snapshots]
+    latest = dict(zip(names, newest(link, names, events), strict=True))
+    snapshots = [snapshot for snapshot in snapshots if latest[snapshot.queue] is not None]
+    asked = [_commands(snapshot.queue, most_jobs) for snapshot in snapshots]
     answers = ask_each(link, (tuple(commands.values()) for commands in asked))
     replies = [dict(zip(*pair, strict=True)) for pair in zip(asked, answers, strict=True)]
     now_ms = server_ms(link)
-    bare = [_without_jobs(reply, now_ms) for reply in replies]
-    if is_repeating():
-        bare = _with_events_added(link, snapshots, bare)
+    bare = []
+    for snapshot, reply in zip(snapshots, replies, strict=True):
+        history = _without_jobs(reply, latest.pop(snapshot.queue) or (), now_ms)
+        if is_repeating() and snapshot.waiting and snapshot.events > len(history.events):
+            history = replace(history, events_added=extent(link, snapshot.queue).added)
+        bare.append(history)
     ids = [_job_ids(reply, snapshot) for reply, snapshot in zip(replies, bare, strict=True)]
     distinct = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
     hashes = ask_each(
@@ -163,34 +165,9 @@ def _read_some(
         yield snapshot.queue, replace(history, **kept)
 
 
-def _with_events_added(
-    link: Link, snapshots: Sequence[QueueSnapshot], histories: Sequence[History]
-) -> list[History]:
-    """Add XINFO's `entries-added` for queues with waiting jobs and a partly read stream."""
-    result = list(histories)
-    long = [
-        index
-        for index, snapshot in enumerate(snapshots)
-        if snapshot.waiting and snapshot.events > len(result[index].events)
-    ]
-    infos = link.call_all(
-        [("XINFO", "STREAM", snapshots[index].queue.key("events")) for index in long]
-    )
-    for index, info in zip(long, map(_items, infos), strict=True):
-        added = dict(zip(info[::2], info[1::2], strict=False)).get(b"entries-added")
-        result[index] = replace(result[index], events_added=None if added is None else count(added))
-    return result
-
-
-def _affordable(events: int, size: int) -> int:
-    """Return how many events of a stream fit into `EVENT_BYTES`."""
-    return max(1, EVENT_BYTES * events // size) if size else 5 * FEWEST_EVENTS
-
-
-def _commands(queue: Queue, events: int, jobs: int) -> dict[str, Command]:
+def _commands(queue: Queue, jobs: int) -> dict[str, Command]:
     key = queue.key
     return {
-        "events": ask_newest(queue, events),
         "active": ("LRANGE", key("active"), -jobs, -1),
         "waiting": ("LRANGE", key("wait"), -jobs, -1),
         "highest": ("ZRANGE", key("prioritized"), 0, 0),
@@ -209,11 +186,12 @@ def _commands(queue: Queue, events: int, jobs: int) -> dict[str, Command]:
     }
 
 
-def _without_jobs(reply: Mapping[str, Reply], now_ms: int) -> History:
+def _without_jobs(
+    reply: Mapping[str, Reply], latest: Sequence[bullmq_events.Event], now_ms: int
+) -> History:
     concurrency, most, duration = (*map(count, _items(reply["meta"])), 0, 0, 0)[:3]
-    entries = reversed(bullmq_events.parse(reply["events"]))
     return History(
-        events=tuple(_event(entry, now_ms) for entry in entries),
+        events=tuple(_event(entry, now_ms) for entry in reversed(latest)),
         limits=Limits(
             concurrency,
             (most, duration / 1000) if most and duration else None,
@@ -230,15 +208,14 @@ def _without_jobs(reply: Mapping[str, Reply], now_ms: int) -> History:
 
 def _event(entry: bullmq_events.Event, now_ms: int) -> Event:
     fields = entry.fields
-    details = (fields.get(name) for name in (b"failedReason", b"deduplicationId", b"prev"))
-    detail, is_failure = text(next(filter(None, details), b"")), entry.kind == "failed"
-    if is_failure:
-        detail = text(fields.get(b"failedReason", b""))
+    is_failure = entry.kind == "failed"
+    other = fields.get(b"deduplicationId") or fields.get(b"prev", b"")
+    detail = text(fields.get(b"failedReason", b"") if is_failure else other)
     return Event(
         (now_ms - entry.time_ms) / 1000 if entry.time_ms else 0.0,
         _shared(entry.kind),
         text(entry.job or b""),
-        _shared(shortened(headline(detail) if is_failure else detail)),
+        _shared(error_line(detail) if is_failure else shortened(detail)),
         returns_error=ERROR_RESULT.match(fields.get(b"returnvalue", b"")) is not None,
         name=_shared(text(fields.get(b"name", b""))),
         signature=_shared(signature_id(detail)) if is_failure else "",
@@ -298,7 +275,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         delay=(options.delay or 0) / 1000,
         attempts=count(fields["atm"]) or count(fields["attemptsMade"]),
         stalls=count(fields["stc"]) or count(fields["stalledCounter"]),
-        error=_shared(shortened(headline(error))),
+        error=_shared(error_line(error)),
         lock=seconds_left(lock),
         expiry=None if left == math.inf else left,
         has_custom_id=options.job_id is not None and not is_scheduled(job),

@@ -21,7 +21,7 @@ from sturdis.doctor.judge.outcomes import STALLED
 from sturdis.doctor.observe import history as observe_history
 from sturdis.errors import AccessError, TargetError
 from sturdis.jobs import failed, reader
-from sturdis.jobs.follow import Subscription
+from sturdis.jobs.follow import Subscription, may_subscribe
 from sturdis.redis import queues
 from sturdis.redis.client import LINK_SECONDS, Link, RefusedError, ask
 from sturdis.replies import strings, text
@@ -55,7 +55,7 @@ class Listener(AbstractContextManager["Listener"]):
             if snapshot.is_of_bull and snapshot.counter and uses[snapshot.queue.base] == 1
         ]
         of_bull.sort(key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter))
-        if of_bull:
+        if of_bull and may_subscribe(link):
             with suppress(AccessError, RefusedError, TargetError):
                 self._subscription = Subscription(Link(link.address, life_seconds=LINK_SECONDS))
                 for snapshot in of_bull[:MAX_SUBSCRIPTIONS]:

@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from sturdis import providers
 from sturdis.bullmq import keys
 from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.events import parse
+from sturdis.bullmq.failures import error_line
 from sturdis.bullmq.keys import STATES, Numbers, is_marker
 from sturdis.bullmq.queues import FINISHED, MemoryShare, Queue, QueueSnapshot, unfinished
 from sturdis.doctor.facts import (
@@ -30,13 +30,13 @@ from sturdis.doctor.observe.routine import checks_all_keys, is_repeating
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
 from sturdis.queues.check.run import Budget, can_measure, check
-from sturdis.redis import queues
+from sturdis.redis import budget, events, queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each
-from sturdis.redis.events import ask_newest
 from sturdis.redis.known_queues import known_on
 from sturdis.redis.queues import FoundQueues
 from sturdis.redis.search import QueueSearch, search_queues
 from sturdis.replies import Command, Reply, count, text, texts
+from sturdis.units import listed
 
 SEARCH_SECONDS = 5.0
 """Time limit of the SCAN for queues in all databases; about ten million keys at low latency."""
@@ -109,7 +109,7 @@ def search(link: Link, seconds: float = SEARCH_SECONDS) -> QueueSearch:
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
     """
-    sample = providers.sample_size(link.address, SAMPLED)
+    sample = providers.sample_size(link.address, budget.page(link, SAMPLED))
     return search_queues(
         link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, late_ms=LATE_MS,
         one_node=True,
@@ -172,8 +172,13 @@ def left_out(
     if unsampled := sum(sampled.before.active is None for sampled in samples):
         sampled = len(samples) - unsampled
         parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
-    elif unread := sum(sampled.history is None and _is_used(sampled.after) for sampled in samples):
-        parts.append(f"the recent events and jobs of {unread} queues were not read")
+    elif unread := [
+        sample.name for sample in samples if sample.history is None and _is_used(sample.after)
+    ]:
+        parts.append(
+            f"the recent events and jobs of {listed(unread, 3)} were not read, for lack of time, "
+            "permission or free memory on the server"
+        )
     return "; ".join(parts)
 
 
@@ -329,33 +334,27 @@ def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Fai
     )
     now_ms = observe_history.server_ms(link)
     ended = [entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last]
-    more = ask_each(
-        link,
-        (
-            (
-                ("HGET", candidate.queue.key(text(job)), "failedReason"),
-                ask_newest(candidate.queue, LAST_EVENTS),
-            )
-            for candidate, (job, _at) in zip(failing[:FAILING], ended, strict=False)
-        ),
-    )
-    more += [[None, None]] * (len(failing) - len(more))
+    names = [candidate.queue for candidate in failing[:FAILING]]
+    reads = [
+        ("HGET", queue.key(job), "failedReason")
+        for queue, (job, _at) in zip(names, ended, strict=False)
+    ]
+    reasons, latest = iter(budget.call_all(link, reads)), events.newest(link, names, LAST_EVENTS)
     failures = {}
-    for candidate, (_job, failed_ms), (reason, events) in zip(failing, ended, more, strict=True):
-        failed, finished = _outcomes(events)
+    for candidate, (_job, failed_ms) in zip(failing, ended, strict=True):
+        reason, kinds = (
+            next(reasons, None),
+            Counter(event.kind for event in next(latest, None) or ()),
+        )
+        failed, finished = kinds["failed"], kinds["failed"] + kinds["completed"]
         if finished < FAILED:  # no or few events: judge by all jobs that were ever added
             failed = candidate.counts["failed"]
             finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
+        error = error_line(text(reason)) if isinstance(reason, bytes) else ""
         failures[candidate.queue] = Failures(
-            failed, finished, _since(count(failed_ms), now_ms), text(reason or b"")
+            failed, finished, _since(count(failed_ms), now_ms), error
         )
     return failures
-
-
-def _outcomes(events: Reply) -> tuple[int, int]:
-    """Return how many jobs failed for good in some events, and how many finished at all."""
-    kinds = Counter(event.kind for event in parse(events))
-    return kinds["failed"], kinds["failed"] + kinds["completed"]
 
 
 def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:

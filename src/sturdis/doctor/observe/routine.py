@@ -6,12 +6,11 @@ from contextvars import ContextVar
 from typing import Protocol
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from sturdis.bullmq.failures import FailedJob
+from sturdis.bullmq.failures import REDACTION
 from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.doctor.facts import OVERDUE_SECONDS, Client, QueueSamples, ServerActivity
-from sturdis.doctor.history import LOCK_ERRORS, History, Job
+from sturdis.doctor.facts import OVERDUE_SECONDS, Client, ServerActivity
+from sturdis.doctor.history import LOCK_ERRORS
 from sturdis.doctor.judge import outcomes
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link
@@ -81,19 +80,18 @@ class Routine:
         self._known.begin_round(is_survey=is_survey or self.checks_all_keys)
         self._samples = []
         tokens = ROUTINE.set(self), KNOWN.set(self._known if self.repeats else None)
+        redaction = REDACTION.set(str if self._error_texts else _of_library)
         try:
             yield self._samples
         finally:
             ROUTINE.reset(tokens[0])
             KNOWN.reset(tokens[1])
+            REDACTION.reset(redaction)
             self._samples = []
 
-    def keep(self, activity: ServerActivity) -> ServerActivity:
-        """Record and return a master's sample, with job errors redacted unless they are allowed."""
-        if not self._error_texts and not isinstance(activity.queues, Unseen):
-            activity = replace(activity, queues=tuple(map(_without_errors, activity.queues)))
+    def keep(self, activity: ServerActivity) -> None:
+        """Record a master's sample."""
         self._samples.append(activity)
-        return activity
 
 
 ROUTINE: ContextVar[Routine | None] = ContextVar("routine", default=None)
@@ -109,47 +107,6 @@ def checks_all_keys() -> bool:
     """Return whether this examination has been asked to check every key."""
     routine = ROUTINE.get()
     return routine is not None and routine.checks_all_keys
-
-
-def _without_errors(queue: QueueSamples) -> QueueSamples:
-    """Redact the jobs' error messages, so that no diagnosis can quote personal data."""
-    failures, history = queue.failures, queue.history
-    if failures is not None:
-        failures = replace(failures, reason=_of_library(failures.reason))
-    if history is not None:
-        events = tuple(
-            replace(event, detail=_of_library(event.detail)) if event.kind == "failed" else event
-            for event in history.events
-        )
-        history = replace(history, events=events, **_jobs_without_errors(history))
-    groups, published = queue.failed_groups, queue.published
-    if groups is not None:
-        groups = [replace(group, reason=_of_library(group.reason)) for group in groups]
-    if published is not None:
-        published = replace(published, failures=_failures_without_errors(published.failures))
-    return replace(
-        queue,
-        failures=failures,
-        history=history,
-        failed_groups=groups,
-        failed_in_events=_failures_without_errors(queue.failed_in_events),
-        published=published,
-    )
-
-
-def _failures_without_errors(failures: Sequence[FailedJob]) -> list[FailedJob]:
-    return [failure._replace(error=_of_library(failure.error)) for failure in failures]
-
-
-def _jobs_without_errors(history: History) -> dict[str, tuple[Job, ...]]:
-    states = ("active", "waiting", "prioritized", "delayed", "completed", "failed", "duplicated")
-    return {
-        state: tuple(
-            replace(job, error=_of_library(job.error)) if job.error else job
-            for job in getattr(history, state)
-        )
-        for state in states
-    }
 
 
 def _of_library(error: str) -> str:

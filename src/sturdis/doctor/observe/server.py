@@ -24,6 +24,7 @@ from sturdis.doctor.facts import (
 )
 from sturdis.doctor.judge import transactions
 from sturdis.doctor.judge.data import DataFiles
+from sturdis.doctor.judge.refusals import BULLMQ_COMMANDS
 from sturdis.doctor.judge.server import RunningServer
 from sturdis.doctor.observe import activity as observe_activity
 from sturdis.doctor.observe import files as observe_files
@@ -33,7 +34,7 @@ from sturdis.errors import TargetError
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.local import clock, data_folder, process
 from sturdis.reach.server import Reached, enter
-from sturdis.redis import client
+from sturdis.redis import budget, client
 from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.redis.search import QueueSearch
 from sturdis.replies import Command, ErrorReply, Reply, text
@@ -69,8 +70,9 @@ def watch_server(
             activity = _sample(link, seconds, turns)
     except TargetError as error:
         return Unseen(f"{error.what}: {error.why}")
-    routine = ROUTINE.get()
-    return routine.keep(activity) if routine and not isinstance(activity, Unseen) else activity
+    if (routine := ROUTINE.get()) and not isinstance(activity, Unseen):
+        routine.keep(activity)
+    return activity
 
 
 def _sample_queues(
@@ -187,8 +189,11 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
         return ()  # within a script, a denial counts as ERR
     log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
+    # What Sturdis was refused, in this run or another, says nothing about the application.
+    own_name = f" name={infos.CLIENT_NAME} "
+    of_others = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
     return tuple(
-        _denial(entry, infos.texts(users)) for entry in entries if isinstance(entry, tuple)
+        _denial(entry, infos.texts(users)) for entry in of_others if isinstance(entry, tuple)
     )
 
 
@@ -279,13 +284,18 @@ def _sample_disk(link: Link, turns: Callable[[], int | None]) -> DiskSample:
 
 
 def _list_clients(link: Link) -> Sequence[Client] | Unseen:
-    return _clients(link.call("CLIENT", "LIST"), link.db)
+    return _clients(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
 
 
 def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
     if isinstance(reply, ErrorReply):
         return Unseen(f"CLIENT LIST is refused: {reply.text}")
     connections = [infos.parts(line, between=" ") for line in text(reply).splitlines()]
+    for fields in connections:
+        if fields.get("name") == infos.CLIENT_NAME:
+            del fields["name"]
+            if fields.get("cmd") in BULLMQ_COMMANDS:  # it is no producer or worker
+                del fields["cmd"]
     return tuple(
         Client(
             address=fields.get("addr", ""),

@@ -1,8 +1,10 @@
-"""Turns BullMQ events into journal changes, and reads each new job with one command."""
+"""Turns BullMQ events into journal changes, and reads each new job."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from sturdis.bullmq import layout
 from sturdis.bullmq.events import ENDS, MOVES, Event
@@ -13,9 +15,6 @@ from sturdis.jobs import reader
 from sturdis.queues.export_run import due_times
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count, strings
-
-FIRST_PORTION = 16
-"""Jobs in the first batch, before their size is known. Asking for sizes would double the cost."""
 
 
 def fold(events: Iterable[Event], *, is_bull: bool = False) -> list[Change]:
@@ -71,43 +70,36 @@ def with_delayed_ids(link: Link, queue: Queue, events: Sequence[Event]) -> list[
 
 
 def with_contents(
-    link: Link, queue: Queue, changes: Sequence[Change]
+    link: Link, queue: Queue, changes: Sequence[Change], on_unread: Callable[[], None]
 ) -> Iterator[Sequence[Change]]:
     """Yield the changes in batches of about 1 MB, with the job data that a restore needs.
+
+    `on_unread` is called for each job that the server has no room to send.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    start, batch_size = 0, FIRST_PORTION
-    while start < len(changes):
-        end, unread = start, list[Change]()
-        while end < len(changes) and len(unread) < batch_size:
-            if _needs_content(changes[end]):
-                unread.append(changes[end])
-            end += 1
-        if size := _read(link, queue, unread):
-            batch_size = max(1, min(reader.BATCH, reader.READ_BYTES * len(unread) // size))
-        yield changes[start:end]
-        start = end
+    positions: dict[bytes, list[int]] = defaultdict(list)
+    for position, change in enumerate(changes):
+        if _needs_content(change):
+            positions[to_bytes(change.id)].append(position)
+    parents = {to_bytes(change.id) for change in changes if change.state == "waiting-children"}
+    read = partial(reader.read_new, link, queue, parents=parents)
+    start = end = 0
+    for jobs in filter(None, reader.skipping_large(read, [*positions], lambda _job: on_unread())):
+        if end:
+            yield changes[start:end]
+        for job in jobs:
+            for position in positions[job.id]:
+                changes[position].fields, changes[position].parts = job.fields, job.parts or None
+        start, end = end, positions[jobs[-1].id][0] + 1
+    yield changes[start:]
 
 
 def _needs_content(change: Change) -> bool:
     if change.added:
         return change.state not in ("completed", "removed")
     return change.state == "waiting-children"  # it has added children while it ran
-
-
-def _read(link: Link, queue: Queue, changes: Sequence[Change]) -> int:
-    """Read each job's hash and extra keys into its change. Return the approximate bytes."""
-    parents = {change.id for change in changes if change.state == "waiting-children"}
-    ids = dict.fromkeys(change.id for change in changes)
-    jobs = reader.read_new(link, queue, [*map(to_bytes, ids)], {*map(to_bytes, parents)})
-    size = 0
-    for change in changes:
-        if job := jobs.get(to_bytes(change.id)):
-            change.fields, change.parts = job.fields, job.parts or None
-            size += sum(map(len, job.fields.values()))
-    return size
 
 
 def schedulers_of(link: Link, queue: Queue, changes: Sequence[Change]) -> list[Scheduler]:

@@ -193,6 +193,10 @@ class Recorder:
         assert self.uploader is not None  # noqa: S101  the thread starts after it
         return self.uploader
 
+    @property
+    def _left_out(self) -> dict[Queue, str]:
+        return self._follower.refused | self._follower.unread
+
     def _is_in_scope(self, name: Queue) -> bool:
         address = self._server.address
         return not address.is_of_db or (name.db or 0) == address.db
@@ -241,7 +245,7 @@ class Recorder:
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
             if is_syncing:
-                followed = self._follower.queues - self._follower.refused.keys()
+                followed = self._follower.queues - self._left_out.keys()
                 self._finish_sync(ticket, frozenset(map(self._in_store, followed)))
             if is_last:
                 return
@@ -317,7 +321,7 @@ class Recorder:
         if self._failing_since is not None and not self.refusal:
             self._notify(notices.Recovered(time.monotonic() - self._failing_since))
         self._failing_since, self._is_new_process = None, False
-        self.refusal = next(iter(self._follower.refused.values()), "")
+        self.refusal = next(iter(self._left_out.values()), "")
 
     def _record_all(
         self, masters: Masters, batches: list[Batch], cursors: dict[Queue, str], *, is_blind: bool
@@ -336,7 +340,7 @@ class Recorder:
                 self._record(None if failure else masters, batch, block, is_blind=is_blind)
             except (SturdisError, RefusedError) as error:
                 failure = error
-            if batch.gap or failure:
+            if batch.gap or failure or any(event.is_cut for event in batch.events):
                 self.export_wanted.set()
         if failure:
             raise failure
@@ -357,7 +361,7 @@ class Recorder:
                         self.export_wanted.set()
                     identified = capture.with_delayed_ids(link, queue, batch.events)
                     changes = capture.fold(identified, is_bull=True)
-                for chunk in capture.with_contents(link, queue, changes):
+                for chunk in capture.with_contents(link, queue, changes, self.export_wanted.set):
                     block.schedulers = capture.schedulers_of(link, queue, chunk)
                     if stored + len(chunk) == len(changes):
                         break
@@ -403,7 +407,7 @@ class Recorder:
             if census.was_restored(masters, self._suspect_queues):
                 self.restore_seen.set()
         if clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS:
-            for queue in self._follower.refused:
+            for queue in self._left_out.keys() - self._follower.cursors.keys():
                 self._note_unsubscribed(queue)
             self._writer.flush()
         return has_changed or any(tally.counted is not None for tally in census.tallies.values())
@@ -443,7 +447,7 @@ class Recorder:
             return
         with queues.selected(link := masters.link_of(queue), queue.db):
             if not is_new:
-                self._follower.follow(queue, events.extent(link, queue).last)
+                self._follower.follow(queue, events.last_id(link, queue))
                 return
             block = self._block(queue)
             block.major = major_of(snapshot)

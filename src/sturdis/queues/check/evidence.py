@@ -1,16 +1,18 @@
 """Looks for proof that orphaned keys belonged to a job; docs/decisions/queues.md#evidence."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.invariants import JobFacts
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis import schedulers
-from sturdis.redis.client import ask, ask_each
+from sturdis.redis import events
+from sturdis.redis.client import RefusedError, ask, ask_each
 from sturdis.replies import Command, count, strings
 
-EVENT_PAGES = 40
-"""Pages of the events stream to read: twice the 10,000 events that BullMQ keeps by default."""
+MAX_EVENTS = 20_000
+"""Events to read: twice the 10,000 that BullMQ keeps by default."""
 
 _FIRST_MEMBER: dict[str, Command] = {
     "hash": ("HRANDFIELD", 1),
@@ -54,15 +56,17 @@ def _read_events(checked: CheckedQueue) -> int:
     job's id only if an event names it.
     """
     if checked.counter_before_events is None:
-        adds = 0
-        for _time_ms, event in schedulers.events(checked.link, checked.queue, EVENT_PAGES):
-            adds += event.get(b"event") == b"added"
-            names = [event[b"jobId"]] if b"jobId" in event else []
-            if name := event.get(b"deduplicationId") or event.get(b"debounceId"):
-                names.append(b"de:" + name)
-            checked.index.add_named(checked.queue, names)
-        (counter,) = ask(checked.link, [("GET", checked.queue.key("id"))])
-        checked.counter_before_events = count(counter) - adds
+        adds = checked.counter_before_events = 0
+        latest = events.read_range(checked.link, checked.queue, "XREVRANGE", "+", "-")
+        with suppress(RefusedError):  # without the events, the counter proves no id
+            for event in islice(latest, MAX_EVENTS):
+                adds += event.kind == "added"
+                names = [] if event.job is None else [event.job]
+                if name := event.fields.get(b"deduplicationId") or event.fields.get(b"debounceId"):
+                    names.append(b"de:" + name)
+                checked.index.add_named(checked.queue, names)
+            (counter,) = ask(checked.link, [("GET", checked.queue.key("id"))])
+            checked.counter_before_events = count(counter) - adds
     return checked.counter_before_events
 
 

@@ -12,7 +12,7 @@ from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import FINISHED, Queue, holding
 from sturdis.queues.check.index import Topic
 from sturdis.queues.check.states import CheckedQueue, scored_states
-from sturdis.redis import fallbacks
+from sturdis.redis import budget, fallbacks
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.replies import Command, Reply, strings
 
@@ -292,4 +292,4 @@ class Census:
 
 def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:
     """Run commands without raising on errors: an ACL may deny keys outside the queues."""
-    return link.call_all(commands) if commands else ()
+    return budget.call_all(link, commands) if commands else ()

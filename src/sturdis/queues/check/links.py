@@ -5,6 +5,7 @@ from itertools import islice
 
 from sturdis.bullmq import invariants, layout, releases
 from sturdis.bullmq import schedulers as model
+from sturdis.bullmq.failures import error_line
 from sturdis.bullmq.invariants import JobFields
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
@@ -14,16 +15,16 @@ from sturdis.queues.check import evidence as check_evidence
 from sturdis.queues.check.index import BATCH, Finding
 from sturdis.queues.check.jobs import fields_command, to_fields
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis import flows, schedulers
+from sturdis.redis import budget, flows, schedulers
 from sturdis.redis.client import ask, ask_each
 from sturdis.replies import count, strings, text
-from sturdis.units import lasting, printable, shortened
+from sturdis.units import lasting, printable
 
 SAMPLED_SCHEDULERS = 1_000
 """Maximum number of schedulers read per queue when the check has a time limit."""
 
-EVENT_PAGES = 24
-"""Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
+MAX_EVENTS = 12_000
+"""Events to read: enough for the 10,000 that BullMQ keeps by default."""
 
 
 def inspect_parents(
@@ -35,20 +36,20 @@ def inspect_parents(
         first_child[dead_end.parent, dead_end.kind] = min(
             dead_end.child, first_child.get((dead_end.parent, dead_end.kind), dead_end.child)
         )
-    batches = (
-        [
-            ("HGET", checked.queue.key(job), "timestamp"),
-            ("HGET", child or checked.queue.key(job), "failedReason"),
-        ]
-        for (job, _kind), child in first_child.items()
-    )
-    replies = ask_each(checked.link, batches)
-    for ((job, kind), child), (added, reason) in zip(first_child.items(), replies, strict=True):
+    key = checked.queue.key
+    timestamps = ask(checked.link, [("HGET", key(job), "timestamp") for job, _kind in first_child])
+    errors = [
+        ("HGET", child or key(job), "failedReason") for (job, _), child in first_child.items()
+    ]
+    reasons = budget.call_all(checked.link, errors)  # a parent is stuck even if that is unread
+    for ((job, kind), child), added, reason in zip(
+        first_child.items(), timestamps, reasons, strict=True
+    ):
         if not isinstance(added, bytes):
             continue  # reported as a job without data
         evidence = f"it waits for {printable(text(child))}" if child else "it has no dependencies"
         if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
-            evidence += f", which failed: {shortened(printable(text(reason)))}"
+            evidence += f", which failed: {printable(error_line(text(reason)))}"
         place = owners.locate(child)
         base = place[0].base_bytes if place else child.rpartition(b":")[0]
         failed = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
@@ -85,7 +86,7 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
             if stored_name == name or _was_deduplicated(checked, name, job, fields):
                 yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
             else:
-                evidence = f"its value is {shortened(printable(text(job)))}"
+                evidence = f"its value is {printable(text(job))}"
                 label = printable(text(b"de:" + name))
                 yield Finding(Kind.DEDUPLICATION_UNPROVEN, name, job, evidence, label)
 
@@ -153,7 +154,7 @@ def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     visited: set[bytes] = set()
-    runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
+    runs = schedulers.Runs(checked.link, checked.queue, MAX_EVENTS)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
         if is_sample and len(visited) >= SAMPLED_SCHEDULERS:
             checked.is_covered = False

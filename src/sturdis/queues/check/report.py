@@ -16,6 +16,7 @@ from sturdis.queues.check.database import LAST_ROUND, DatabaseCheck
 from sturdis.queues.check.index import Finding
 from sturdis.queues.check.keys import EXAMPLES, OTHER, SAMPLES, Tally
 from sturdis.queues.memory import NORMAL
+from sturdis.redis import events
 from sturdis.redis.client import ask_each
 from sturdis.redis.fallbacks import key_sizes
 from sturdis.redis.queues import WorkerConnection
@@ -121,18 +122,18 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
     batches = (
         [
             ("EXISTS", queue.key("stalled-check")),
-            ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1),
             ("LINDEX", queue.key("wait"), 0),
             *(("ZRANGE", queue.key(part), -1, -1, "WITHSCORES") for part in ("delayed", *FINISHED)),
         ]
         for queue in idle
     )
     now_ms = clock.now_ms()
-    for queue, (has_worker, event, newest, delayed, *ended) in zip(
-        idle, ask_each(check.link, batches), strict=True
+    for queue, latest, (has_worker, newest, delayed, *ended) in zip(
+        idle, events.newest(check.link, idle, 1), ask_each(check.link, batches), strict=True
     ):
-        last_ms = max(_event_time(event), _score(delayed) // DELAY_UNIT, *map(_score, ended))
-        if has_worker or now_ms - last_ms < ABANDONED_MS:
+        event_ms = latest[0].time_ms if latest else 0
+        last_ms = max(event_ms, _score(delayed) // DELAY_UNIT, *map(_score, ended))
+        if has_worker or latest is None or now_ms - last_ms < ABANDONED_MS:
             continue
         if isinstance(newest, bytes):
             last_ms = max(last_ms, count(check.link.call("HGET", queue.key(newest), "timestamp")))
@@ -140,13 +141,6 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
             span = lasting((now_ms - last_ms) / 1000)
             evidence = f"no worker is connected, and its last activity was {span} ago"
             yield Problem(Kind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
-
-
-def _event_time(reply: Reply) -> int:
-    match reply:
-        case ((bytes() as event, _fields),):
-            return count(event.partition(b"-")[0])
-    return 0
 
 
 def _score(reply: Reply) -> int:

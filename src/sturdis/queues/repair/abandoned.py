@@ -10,7 +10,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs import scripts
 from sturdis.queues import export_run
 from sturdis.queues.check.run import Checked
-from sturdis.redis import queues
+from sturdis.redis import events, queues
 from sturdis.redis.client import Link, ask, ask_each, steps
 from sturdis.replies import text
 
@@ -51,9 +51,8 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
 
 def _activity(link: Link, queue: Queue) -> bytes:
     """Return the counter and the id of the last event, as fix.lua joins them."""
-    commands = [("GET", queue.key("id")), ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", 1)]
-    counter, events = ask(link, commands)
-    last = events[0][0] if isinstance(events, tuple) and events else b""
+    (counter,) = ask(link, [("GET", queue.key("id"))])
+    last = events.last_id(link, queue).encode()
     return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)
 
 

@@ -26,7 +26,7 @@ from sturdis.queues.repair import cases as repair_cases
 from sturdis.queues.repair.cases import Case
 from sturdis.queues.repair.plan import Plan, Step
 from sturdis.queues.undo_file import Export
-from sturdis.redis import queues
+from sturdis.redis import budget, queues
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count
 
@@ -92,6 +92,7 @@ def repair(
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.link_of(queue)
+        budget.of(link).is_changing = True
         outcomes.append(outcome := Outcome(step))
         if step.action == "delete":
             outcome.export = repair_abandoned.export_path(export.path, len(outcomes))

@@ -1,0 +1,56 @@
+"""Reads a stream or a list that is larger than a reply may be, in pages that fit.
+
+No command returns the size of one entry, so a script measures them. Without scripts, entries are
+read one by one, and only if the server has room for the largest that the key could hold.
+"""
+
+import pkgutil
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sturdis.redis import budget
+from sturdis.redis.bounded import LONGEST_REPLY
+from sturdis.redis.client import Connection, NoRoomError, ask
+from sturdis.replies import Command, ErrorReply, Reply
+
+SCRIPT = pkgutil.get_data("sturdis", "redis/ranges.lua") or b""
+
+PAGE_BYTES = 256 << 10
+"""What one run of the script reads, unless a single entry has more: other clients wait for it."""
+
+
+class Page(NamedTuple):
+    """The first entries of a range."""
+
+    entries: Sequence[Reply]
+    has_more: bool
+    """Whether the key may have entries after these."""
+
+
+def first_page(link: Connection, command: Command) -> Page:
+    """Return the start of the reply to LRANGE, or to XRANGE or XREVRANGE with a COUNT.
+
+    An event that is too large by itself has its values cut; see `Event.is_cut`.
+
+    Raises:
+        NoRoomError: The first entry is too large, or may be.
+        RefusedError: The user may not read the key.
+    """
+    name, key, first, last = command[:4]
+    wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
+    room, known = budget.room(link), budget.of(link)
+    limits = min(PAGE_BYTES, room.batch), int(min(LONGEST_REPLY, room.item))
+    for run in known.script_commands:
+        match link.call_all([(run, SCRIPT, 1, key, name, first, last, wanted, *limits)])[0]:
+            case ((), 1):
+                raise NoRoomError(command)
+            case (tuple(entries), has_more):
+                return Page(entries, bool(has_more))
+            case ErrorReply(text=error) if "WRONGTYPE" in error:
+                return Page((), has_more=False)
+        known.script_commands = known.script_commands[1:]
+    single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
+    (reply,) = ask(link, [single])
+    if isinstance(reply, bytes):
+        reply = (reply,)
+    return Page(reply, bool(reply)) if isinstance(reply, tuple) else Page((), has_more=False)
