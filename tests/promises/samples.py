@@ -5,12 +5,18 @@ import shutil
 import time
 from pathlib import Path
 
-from tests.promises import backup_samples, compose, jobs, watch_sample
+from tests.promises import backup_samples, compose, jobs, journal_samples, watch_sample
 from tests.promises.build import EMBEDDED
 
 HERE = Path(__file__).parent
 
 SENTINEL = ("--spec", "sentinel.yaml", "--password-file", "password")
+
+PLAIN = """\
+profile: plain
+expect: ["mails:maxWait=10m"]
+gitops: {repoURL: "https://git.example/app.git"}
+"""
 
 
 def write(build):
@@ -38,6 +44,10 @@ def write(build):
         backup_samples.write(build)
         watch_sample.write(build)
         _new_ids(build)
+    if "--silence" in build.attempt("watch", "--help").stdout:
+        journal_samples.write(build)
+        watch_sample.write_silenced(build)
+        _plain_tree(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)
@@ -51,6 +61,12 @@ def _spec_and_tree(build):
     build.run("render", "--spec", "spec.yaml", "-o", "tree")
     if "--helm" in build.run("render", "--help").stdout:
         build.run("render", "--spec", "spec.yaml", "-o", "chart", "--helm")
+
+
+def _plain_tree(build):
+    (build.folder / "plain.yaml").write_text(PLAIN)
+    build.expect("plain", build.json("spec", "show", "--spec", "plain.yaml"))
+    build.run("render", "--spec", "plain.yaml", "-o", "plain-tree")
 
 
 def _folder_and_copy(build):

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from sturdis import formats
 from tests.promises import frozen, jobs, releases
 from tests.promises.today import Today
 
@@ -28,12 +29,25 @@ class Samples(Today):
     def fail(self, *problems):
         pytest.fail(releases.broken(releases.STORED_DATA, self.release, problems), pytrace=False)
 
+    def hold_fields(self, written, decoded, name):
+        """Compare the JSON that the release wrote with what this build has decoded from it."""
+        texts = json.dumps(written), formats.encode(decoded)
+        self.hold(missing(*(json.loads(text, object_hook=_sort_sets) for text in texts), name))
+
     def hold_contents(self, name, *options):
         """Start a server, and compare all that it holds with `expected/NAME.json`."""
         with self.up(*options) as variables:
             found = jobs.contents(jobs.master_url(variables))
         self.hold(missing(self.expected(name), found, name))
         self.hold(f"{name} has gained {key}" for key in found.keys() - self.expected(name).keys())
+
+
+def _sort_sets(fields):
+    """Sort the arrays of strings, since a set is written in any order."""
+    for value in fields.values():
+        if isinstance(value, list) and all(isinstance(item, str) for item in value):
+            value.sort()
+    return fields
 
 
 def missing(expected, found, path):
@@ -59,11 +73,11 @@ def having(path):
     return pytest.mark.parametrize("stored", found, indirect=True)
 
 
-def of_jobs(contents):
+def of_jobs(contents, name=jobs.QUEUE):
     """Return the keys of the queue that hold jobs, without its bookkeeping."""
-    queue = f"bull:{jobs.QUEUE}:"
+    queue = f"bull:{name}:"
     bookkeeping = tuple(
-        queue + name for name in ("events", "marker", "meta", "pc", "id", "sturdis")
+        queue + part for part in ("events", "marker", "meta", "pc", "id", "sturdis")
     )
     own = (key for key in contents if key.startswith(queue) and not key.startswith(bookkeeping))
     return {key: contents[key] for key in own}

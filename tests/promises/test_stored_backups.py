@@ -67,10 +67,12 @@ def test_the_accidents_in_an_archive_are_undone(stored):
 
 @having("accepted")
 def test_lost_jobs_are_reported_unless_they_were_accepted(stored):
+    # Releases after 0.2.0 record only the jobs that had not ended.
+    count, flushed = (5, 6) if stored.release == "0.2.0" else (3, 5)
     for store, cause in (("accidents", "flushall"), ("restarted", "restart")):
-        expected = [{"cause": cause, "queues": [{"queue": jobs.QUEUE, "jobs": 5}]}]
+        expected = [{"cause": cause, "queues": [{"queue": jobs.QUEUE, "jobs": count}]}]
         stored.hold(missing(expected, losses(stored, store), store))
-    stored.hold(missing([{"jobs": 6}], losses(stored, "flushed-exports"), "flushed-exports"))
+    stored.hold(missing([{"jobs": flushed}], losses(stored, "flushed-exports"), "flushed-exports"))
     for store in ("accepted", "accepted-exports"):
         stored.hold(missing([], losses(stored, store), store))
 

@@ -192,8 +192,8 @@ def test_old_spec_keeps_its_meaning(stored):
     stored.hold(missing(expected, stored.json("spec", "show", "--spec", "spec.yaml"), "spec"))
 
 
-def render_over(stored, *options):
-    command = ("render", "--spec", "spec.yaml", *options)
+def render_over(stored, *options, spec="spec.yaml"):
+    command = ("render", "--spec", spec, *options)
     changes = stored.json(*command)["changes"]
     stored.hold(f"{one['path']} counts as edited" for one in changes if one["edited"])
     stored.hold(f"{one['path']} is removed" for one in changes if one["change"] == "removed")
@@ -208,3 +208,11 @@ def test_old_tree_can_be_rendered_again(stored):
 @having("chart")
 def test_old_helm_chart_can_be_rendered_again(stored):
     render_over(stored, "-o", "chart", "--helm")
+
+
+@having("plain-tree")
+def test_old_plain_tree_can_be_rendered_again(stored):
+    expected = stored.expected("plain")
+    del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
+    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "plain.yaml"), "plain"))
+    render_over(stored, "-o", "plain-tree", spec="plain.yaml")

@@ -5,8 +5,12 @@ import json
 import msgspec
 import redis
 
+from sturdis import formats
+from sturdis.watch import silence
 from sturdis.watch.delivery import Destination
 from sturdis.watch.history import History
+from sturdis.watch.observer import Stored
+from sturdis.watch.state import State
 from tests.promises.build import EMBEDDED
 from tests.promises.stored import having, missing
 from tests.support.servers import wait_until
@@ -53,3 +57,14 @@ def test_the_history_of_watch_keeps_every_point_and_notice(stored):
         stored.hold(missing(memory, list(point)[: len(memory)], f"memory at {at}"))
     notices = json.loads(msgspec.json.encode(history.notices()))
     stored.hold(missing(expected["notices"], notices, "notices"))
+
+
+@having("silenced")
+def test_a_silence_its_messages_and_the_counts_of_jobs_are_read(stored):
+    """`watch` itself takes an unreadable file for none."""
+    folder = stored.folder / "silenced"
+    for name, kind in (("state.json", State), ("activity.json", Stored)):
+        content = (folder / name).read_bytes()
+        stored.hold_fields(json.loads(content), formats.decode(content, kind), name)
+    until = json.loads((folder / "silence.json").read_text())["until"]
+    stored.hold(missing(until, silence.requested(folder, until - 1), "silence"))

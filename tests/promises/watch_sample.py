@@ -6,6 +6,7 @@ from contextlib import closing
 
 import redis
 
+from tests.promises import jobs
 from tests.promises.build import EMBEDDED
 from tests.support.servers import wait_until
 from tests.support.watching import hook, waiting
@@ -37,3 +38,19 @@ def write(build):
         notices = [json.loads(text) for (text,) in history.execute("SELECT notice FROM notices")]
     expected = {"target": url, "undelivered": undelivered(), "notices": notices}
     build.expect("watch", expected | rows)
+
+
+def write_silenced(build):
+    """Add the folder `silenced`, of a watcher that has counted jobs and withholds a message."""
+    state_file = build.folder / "silenced/state.json"
+    with build.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        with build.started("watch", url, "--state", "silenced", "--every", "1s"):
+            wait_until(state_file.exists, "a round has ended")
+            build.run("watch", url, "--state", "silenced", "--silence", "2h")
+            jobs.add(url)
+            wait_until(
+                lambda: "workers.none" in str(json.loads(state_file.read_text()).get("withheld")),
+                "a message is withheld",
+            )
+    assert "bounce" in (build.folder / "silenced/activity.json").read_text()

@@ -1,0 +1,90 @@
+"""Promise 2 for journals, exports of Bull, obliterates, and steps of the clock."""
+
+import json
+
+import pytest
+
+from sturdis import formats
+from sturdis.archive.loss import review
+from sturdis.archive.stores.folder_store import FolderStore
+from sturdis.exports.journal import segments
+from sturdis.exports.records import Record
+from tests.promises import jobs
+from tests.promises.build import EMBEDDED
+from tests.promises.journal_samples import BULL_QUEUE, json_lines
+from tests.promises.stored import having, missing, of_jobs
+
+
+@having("bull.jsonl")
+def test_an_export_of_bull_is_restored_field_for_field(stored):
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        stored.run("queues", "restore", "bull.jsonl", "--yes")
+        found = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(stored.expected("bull"), BULL_QUEUE), found, "bull"))
+
+
+@having("journaled")
+def test_jobs_that_only_the_journal_has_are_restored(stored):
+    stored.run("archive", "verify", "journaled")
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        stored.run("restore", "journaled", "--all-queues", "--into", url, "--yes", "--no-pause")
+        found = jobs.contents(url)
+    expected = stored.expected("journaled")
+    # A journal has a job as it was first read, and then only its events, with their own times.
+    for job in ("mails:bad", "mails:last", "pages:of-bull"):
+        del expected[f"bull:{job}:logs"]
+    for field in ("processedOn", "finishedOn", "ats", "atm", "stacktrace"):
+        del expected["bull:mails:bad"][field]
+    failed = expected["bull:mails:failed"]
+    failed["bad"] = pytest.approx(failed["bad"], abs=1000)
+    stored.hold(missing(of_jobs(expected) | of_jobs(expected, BULL_QUEUE), found, "journaled"))
+    assert f"bull:{jobs.QUEUE}:unwanted" not in found
+
+
+@having("journaled")
+def test_every_field_of_journals_and_records_is_read(stored):
+    for folder in (stored.folder / "journaled", stored.folder / "flushed-exports"):
+        store = FolderStore(folder)
+        names = segments.stored_since(store, 0)
+        assert len(names) == len([*folder.glob("journal/*")]) > 0
+        for segment in segments.read(store, names):
+            written = json_lines(folder / segment.name)
+            stored.hold_fields(written, [segment.header, *segment.blocks], segment.name)
+        for path in folder.glob("exports/*.json"):
+            content = path.read_bytes()
+            stored.hold_fields(json.loads(content), formats.decode(content, Record), path.name)
+
+
+@having("marked-exports")
+def test_the_markers_of_damage_and_of_an_accepted_queue_are_read(stored):
+    status = stored.json("archive", "status", "marked-exports", statuses=(1,))
+    assert any("was found damaged" in problem for problem in status["problems"]), status
+    stored.hold(missing([], status["losses"], "losses"))
+
+
+@having("obliterated")
+def test_an_obliterate_is_listed_and_undone(stored):
+    """An unreadable list would go unnoticed by the commands, which make it again."""
+    (written,) = json_lines(stored.folder / "obliterated/lost-jobs.json.zst")
+    assert written["format"] >= 2
+    store = FolderStore(stored.folder / "obliterated")
+    stored.hold_fields(written, review.load(store, dict(store.objects())), "lost-jobs")
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        undo = ("--queue", jobs.QUEUE, "--to", "before:obliterate", "--into", url, *EMBEDDED)
+        stored.run("restore", "obliterated", *undo, "--yes", "--no-pause")
+        found = jobs.contents(url)
+    stored.hold(missing(of_jobs(stored.expected("obliterated")), found, "obliterated"))
+
+
+@having("set-back")
+def test_a_time_after_a_step_of_the_clock_is_restored(stored):
+    expected = stored.expected("set-back")
+    point = ("--to", str(expected["time_ms"]))
+    done = stored.run("restore", "set-back", *point, "--into", "restored", *EMBEDDED)
+    assert "clock was set back" in done.stderr
+    with stored.up("--data", "restored", *EMBEDDED) as variables:
+        stored.run("queues", "resume", "--restored")
+        found = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(expected["contents"]) | {"first": "0"}, found, "set-back"))
