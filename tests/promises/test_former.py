@@ -2,6 +2,7 @@
 
 import importlib
 import pkgutil
+import re
 import subprocess
 import sys
 import warnings
@@ -13,7 +14,7 @@ from sturdis import former, wiring
 from sturdis.errors import UsageError
 from sturdis.report import Verdict
 from sturdis.spec import Spec
-from tests.promises import releases
+from tests.promises import python_api, releases
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today
 
@@ -54,6 +55,12 @@ def test_moved_names_resolve_and_warn():
             assert [(one.category, one.filename) for one in caught] == [
                 (DeprecationWarning, __file__)
             ]
+
+
+def test_functions_and_classes_of_0_2_0_are_kept_or_listed():
+    lost = python_api.lost(releases.read("0.2.0", "python-internal"))
+    listed = releases.read("0.2.0", "python-not-kept")
+    assert sorted(re.sub(r"\(.*\)", "", line) for line in lost) == sorted(listed)
 
 
 def test_former_modules_support_star_import():
