@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.archive.loss import losses
 from sturdis.archive.loss.losses import MARKS, Marks
 from sturdis.archive.stores.store import Store
@@ -183,3 +184,6 @@ class _Check:
                     if cursor != b"0":
                         continue
             return
+
+
+former.forward(__name__)

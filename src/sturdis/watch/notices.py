@@ -7,6 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from sturdis import former
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
 
@@ -124,3 +125,6 @@ def digest(text: str) -> str:
 def shown_time(seconds: float) -> str:
     """Return a Unix time in UTC, as ISO 8601."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+former.forward(__name__)

@@ -8,6 +8,8 @@ from itertools import chain
 
 from msgspec import Struct
 
+from sturdis import former
+
 BLOCK = 64 * 1024
 """Maximum number of bytes searched at once. A longer line is searched in pieces."""
 
@@ -112,3 +114,6 @@ def stems(lowered: bytes) -> bytes:
     """
     lines = set(lowered.translate(_SPACED, _HEX_DIGITS).split(b"\n"))
     return b" %s " % b" ".join(lines)
+
+
+former.forward(__name__)
