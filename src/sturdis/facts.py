@@ -175,6 +175,22 @@ class Machine(Struct, frozen=True):
     """A Dragonfly's listening addresses, which CONFIG does not show; empty if unknown."""
 
 
+def meminfo_sum(memory: Mapping[str, int] | Unseen, *names: str) -> int | Unseen:
+    """Return the sum of some fields of /proc/meminfo."""
+    if isinstance(memory, Unseen):
+        return memory
+    missing = [name for name in names if name not in memory]
+    return Unseen(f"no {missing[0]}") if missing else sum(memory[name] for name in names)
+
+
+def commit_room(memory: Mapping[str, int] | Unseen) -> int | Unseen:
+    """Return `Machine.commit_room` from the fields of /proc/meminfo."""
+    limit, used = meminfo_sum(memory, "CommitLimit"), meminfo_sum(memory, "Committed_AS")
+    if isinstance(limit, Unseen) or isinstance(used, Unseen):
+        return Unseen("no CommitLimit")
+    return max(0, limit - used)
+
+
 class KeySample(Struct, frozen=True):
     """A random sample of the server's keys."""
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from sturdis.commands import Commands
 from sturdis.errors import AccessError, ClusterError
-from sturdis.facts import Machine, NotVisible, PingFromPod, Unseen
+from sturdis.facts import Machine, NotVisible, PingFromPod, Unseen, commit_room, meminfo_sum
 from sturdis.kubernetes import errors, streams
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.streams import ProgramResult
@@ -126,8 +126,8 @@ def _machine(output: Mapping[str, str], pod: Manifest, container: str) -> Machin
     return Machine(
         memory_limit=limit,
         limited_by=limited_by,
-        available=_sum(memory, "MemAvailable", "SwapFree"),
-        commit_room=_commit_room(memory),
+        available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
+        commit_room=commit_room(memory),
         overcommit=output.get("overcommit", "").strip() or Unseen("no vm.overcommit_memory"),
         huge_pages=_huge_pages(output.get("huge_pages", "")),
         disk_free=_disk_free(output.get("disk", "")),
@@ -150,18 +150,6 @@ def _limit(
         if candidate["name"] == container and limit:
             limits.append((parse_bytes(limit), "the container's limit"))
     return min(limits) if limits else (Unseen("no MemTotal in /proc/meminfo"), "")
-
-
-def _sum(memory: Mapping[str, int], *names: str) -> int | Unseen:
-    missing = [name for name in names if name not in memory]
-    return Unseen(f"no {missing[0]}") if missing else sum(memory[name] for name in names)
-
-
-def _commit_room(memory: Mapping[str, int]) -> int | Unseen:
-    limit, used = _sum(memory, "CommitLimit"), _sum(memory, "Committed_AS")
-    if isinstance(limit, Unseen) or isinstance(used, Unseen):
-        return Unseen("no CommitLimit")
-    return max(0, limit - used)
 
 
 def _huge_pages(content: str) -> str | Unseen | NotVisible:

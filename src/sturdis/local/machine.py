@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sturdis import replies, servers, system
 from sturdis.aof.guard import FOLDER, SNAPSHOT
-from sturdis.facts import Machine, NotVisible, OldSnapshot, Unseen
+from sturdis.facts import Machine, NotVisible, OldSnapshot, Unseen, commit_room, meminfo_sum
 from sturdis.local import server_conf
 from sturdis.local.survey import LISTENS, old_snapshot
 
@@ -55,8 +55,8 @@ def of_server(
     return Machine(
         memory_limit=limit,
         limited_by=limited_by,
-        available=_sum(memory, "MemAvailable", "SwapFree"),
-        commit_room=_commit_room(memory),
+        available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
+        commit_room=commit_room(memory),
         overcommit=_read(root / "proc/sys/vm/overcommit_memory"),
         huge_pages=_huge_pages(root),
         disk_free=unseen if unseen == OTHER_MOUNTS else _disk_free(config.get("dir")),
@@ -140,25 +140,11 @@ def _meminfo(root: Path) -> Mapping[str, int] | Unseen:
     return {words[0].rstrip(":"): int(words[1]) * KIBI for words in lines if len(words) > 1}
 
 
-def _sum(memory: Mapping[str, int] | Unseen, *names: str) -> int | Unseen:
-    if isinstance(memory, Unseen):
-        return memory
-    missing = [name for name in names if name not in memory]
-    return Unseen(f"no {missing[0]}") if missing else sum(memory[name] for name in names)
-
-
-def _commit_room(memory: Mapping[str, int] | Unseen) -> int | Unseen:
-    limit, used = _sum(memory, "CommitLimit"), _sum(memory, "Committed_AS")
-    if isinstance(limit, Unseen) or isinstance(used, Unseen):
-        return Unseen("no CommitLimit")
-    return max(0, limit - used)
-
-
 def _memory_limit(
     root: Path, pid: str, memory: Mapping[str, int] | Unseen
 ) -> tuple[int | Unseen, str]:
     """Return the smallest of the machine's memory and the process's cgroup limits, and its name."""
-    total = _sum(memory, "MemTotal")
+    total = meminfo_sum(memory, "MemTotal")
     limits = _cgroup_limits(root, pid)
     if isinstance(total, Unseen) or (limits and min(limits) < total):
         return (min(limits), "its cgroup") if limits else (total, "all memory of its machine")
