@@ -5,9 +5,7 @@ server that runs elsewhere, whose jobs would then run twice.
 """
 
 import contextlib
-import os
 from pathlib import Path
-from urllib.parse import quote
 
 import msgspec
 from msgspec import Struct
@@ -40,7 +38,7 @@ def remember(folder: Path, known: KnownArchive) -> None:
     """
     recall(folder)
     with contextlib.suppress(OSError):
-        path = _path(folder)
+        path = running.record_path("archives", folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.encode(known))
 
@@ -52,7 +50,7 @@ def recall(folder: Path) -> KnownArchive | None:
         FormatError: `format.newer`.
     """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        path = _path(folder)
+        path = running.record_path("archives", folder)
         content = path.read_bytes()
         formats.require_readable(str(path), content)
         return msgspec.json.decode(content, type=KnownArchive)
@@ -95,13 +93,3 @@ def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tupl
     """
     up = running.resolve(target).running
     return (up.key_files, up.recipients) if up else ((), ())
-
-
-def _path(folder: Path) -> Path:
-    """Return the path of a folder's record, whose file name is the folder's quoted path.
-
-    Raises:
-        OSError: There is no folder for it.
-    """
-    name = quote(os.fsencode(os.path.realpath(folder)), safe="")
-    return running.state_folder() / "archives" / name

@@ -28,7 +28,7 @@ def remember(folder: Path, program: str) -> None:
     """
     recall(folder)
     with contextlib.suppress(OSError):
-        path = _path(folder)
+        path = running.record_path("servers", folder)
         temporary = path.with_name(f".{os.getpid()}")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary.unlink(missing_ok=True)
@@ -44,7 +44,7 @@ def recall(folder: Path) -> str | None:
         FormatError: `format.newer`.
     """
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        path = _path(folder)
+        path = running.record_path("servers", folder)
         if path.lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
             return None
         if path.is_symlink():  # as earlier releases stored it
@@ -53,13 +53,3 @@ def recall(folder: Path) -> str | None:
         formats.require_readable(str(path), content)
         return unquote(msgspec.json.decode(content, type=_Entry).program, errors="surrogateescape")
     return None
-
-
-def _path(folder: Path) -> Path:
-    """Return the path of a folder's record, whose file name is the folder's quoted path.
-
-    Raises:
-        OSError: There is no folder for it.
-    """
-    name = quote(os.fsencode(os.path.realpath(folder)), safe="")
-    return running.state_folder() / "servers" / name

@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import quote
 
 import msgspec
 import platformdirs
@@ -43,6 +44,16 @@ def state_folder() -> Path:
     if not files.is_private(path):
         raise PermissionError(errno.EPERM, "others can write to it", str(path))
     return path
+
+
+def record_path(kind: str, folder: Path) -> Path:
+    """Return the path of a folder's record, whose file name is the folder's quoted path.
+
+    Raises:
+        OSError: There is no folder for it.
+    """
+    name = quote(os.fsencode(os.path.realpath(folder)), safe="")
+    return state_folder() / kind / name
 
 
 def folder() -> Path:
