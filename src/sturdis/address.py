@@ -100,6 +100,11 @@ class Address:
         same = self.host == host or (self.host in LOOPBACK and host in LOOPBACK)
         return same and self.port == port and not self.path
 
+    @property
+    def named_db(self) -> int | None:
+        """The database that the address names; None if it covers all."""
+        return self.db if self.is_of_db or self.db else None
+
     def with_db(self, db: int | None) -> "Address":
         """Return the address with another database; None: unchanged."""
         return self if db is None else replace(self, db=db, is_of_db=True)

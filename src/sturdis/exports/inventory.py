@@ -21,6 +21,7 @@ from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.store import ExistsError, Store, exists
 from sturdis.archive.writer import lease
+from sturdis.archive.writer.lease import ArchiverRecord
 from sturdis.errors import ArchiveError
 from sturdis.exports import live, losses, records, retention, storage
 from sturdis.exports.journal import segments as journal
@@ -157,37 +158,48 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
         return Status(None, proof, tuple(problems))
     problems += _delays(record, listing)
     recorded, missed = retention.recorded(record, listing), [*record.missed]
-    lacking = None
+    lacking, notes = None, list[str]()
     if server is not None:
         with (
             server.link() as link,
             scripts.allowed(link, f"{server.name} refuses to show its queues"),
             Masters(link) as masters,
         ):
-            if {*live.sources(server, masters)} & {*record.sources}:
+            paired = live.pair_with(masters, server.sentinels, record)
+            if paired.pairing.is_source:
+                if (db := record.server.db) not in (None, server.address.named_db):
+                    remarks = notes if server.address.named_db is None else problems
+                    remarks.append(f"the exports cover only database {db} of this server")
                 live.require_complete([*masters.failures.values()])
-                recent = Findings() if is_routine else _since(store, record, masters, problems)
-                checked = losses.with_returns(store, listing, record, masters)
+                recent = Findings() if is_routine else _since(store, record, paired, problems)
+                checked = losses.with_returns(store, listing, record, paired)
                 known = replace(record, losses=recent.settle(checked, checked))
                 recorded = retention.recorded(known, listing, recent.losses)
                 missed += recent.missed
             else:
                 problems.append(f"the exports are of {record.sources[0]}, not of this server")
                 if not is_routine:
-                    absent = _since(store, record, masters, [], is_source=False).losses
+                    absent = _since(store, record, paired, []).losses
                     lacking = next((loss for loss in absent if not loss.is_made_up), None)
     unsettled = retention.undecided(recorded, listing)
-    exporter = lease.read(store) or lease.ArchiverRecord()
+    exporter = lease.read(store) or ArchiverRecord()
     target = exporter.target or "TARGET"
     hints = Advice.of(str(store), server) if server else Advice(str(store), target)
-    major = [loss for loss in unsettled if loss.is_major]
-    problems += [describe_loss(loss, store, hints.target, hints.options) for loss in major]
-    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
-        problems.append(f"{unproven}; `{hints.archive('prove')}` tries it now")
-    if proof is not None and proof.differences:
-        problems.append(f"the last test restore failed: {proof.differences[0]}")
-    notes = [str(gap) for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS]
+    problems += _advised_problems(store, unsettled, proof, exporter, hints)
+    notes += [str(gap) for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS]
     return Status(record, proof, tuple(problems), unsettled, hints, tuple(notes), lacking)
+
+
+def _advised_problems(
+    store: Store, held: Sequence[Loss], proof: Proof | None, exporter: ArchiverRecord, hints: Advice
+) -> Iterator[str]:
+    """Yield the major losses and the problems of test restores, with what to type."""
+    for loss in (loss for loss in held if loss.is_major):
+        yield describe_loss(loss, store, hints.target, hints.options)
+    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
+        yield f"{unproven}; `{hints.archive('prove')}` tries it now"
+    if proof is not None and proof.differences:
+        yield f"the last test restore failed: {proof.differences[0]}"
 
 
 def _delays(newest: Record, listing: Listing) -> Iterator[str]:
@@ -199,14 +211,12 @@ def _delays(newest: Record, listing: Listing) -> Iterator[str]:
         yield f"the journal ends at {shown_time(last_ms)}: no later job is stored"
 
 
-def _since(
-    store: Store, newest: Record, masters: Masters, problems: list[str], *, is_source: bool = True
-) -> Findings:
+def _since(store: Store, newest: Record, server: live.Paired, problems: list[str]) -> Findings:
     """Return the losses since the newest export. Damage in the store is added to `problems`."""
     try:
         with temporary_folder("status") as folder:
             scratch = FolderStore(str(folder))
-            return accidents.until_now(store, newest, masters, into=scratch, is_source=is_source)
+            return accidents.until_now(store, newest, server, into=scratch)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise

@@ -6,11 +6,13 @@ from contextlib import contextmanager
 from msgspec import Struct
 
 from sturdis import slots
+from sturdis.address import Sentinels
 from sturdis.archive.loss.losses import MARKS
+from sturdis.archive.pairing import Pairing, Server, pair
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import TargetError
-from sturdis.exports.records import Counters, Progress, QueueState
+from sturdis.exports.records import Counters, Progress, QueueState, Record
 from sturdis.facts import Unseen
 from sturdis.invocation import sturdis
 from sturdis.jobs import discovery
@@ -68,18 +70,29 @@ def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
     return Pulse(last_event, counters, to_fields(meta), existing)
 
 
-def name_on(link: Link, exported: Queue) -> Queue:
-    """Return an exported queue as `link` addresses it: `db` is None for the link's database."""
-    db = exported.db or 0
-    return Queue(exported.prefix, exported.name, None if link.is_of_db or db == link.db else db)
+class Paired(Struct, frozen=True):
+    """The connections to a server, and how a store corresponds to it."""
+
+    masters: Masters
+    pairing: Pairing
+
+    @contextmanager
+    def select(self, exported: Queue) -> Iterator[tuple[Link, Queue]]:
+        """Select the database that a queue is compared in; yield its connection and name there."""
+        db = self.pairing.compared_in(exported.db or 0)
+        queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
+        with queues.selected(link := self.masters.link_of(queue), queue.db):
+            yield link, queue
 
 
-@contextmanager
-def on_server(masters: Masters, exported: Queue) -> Iterator[tuple[Link, Queue]]:
-    """Yield the connection to an exported queue, with its database selected, and its name there."""
-    queue = name_on(masters.entry, exported)
-    with queues.selected(link := masters.link_of(queue), queue.db):
-        yield link, queue
+def pair_with(
+    masters: Masters, sentinels: Sentinels | None, newest: Record, chosen: Sequence[Queue] = ()
+) -> Paired:
+    """Pair a server with the `chosen` queues of a store; by default, its newest export's."""
+    names = {*_addresses(masters), *_sentinel_names(sentinels), *run_ids(masters)}
+    server = Server(frozenset(names), masters.entry.address.named_db)
+    databases = {queue.db or 0 for queue in chosen or newest.queue_names}
+    return Paired(masters, pair(newest.server, databases, server))
 
 
 def survey(masters: Masters) -> dict[Queue, QueueState]:
@@ -175,13 +188,17 @@ def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
 
 def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
     """Return the server's addresses. At least one survives a failover or resharding."""
-    addresses = (link.address.without_login() for link in (masters.entry, *masters.links.values()))
-    names = [address.partition("://")[2] for address in map(str, addresses)]
-    if server.sentinels:
-        group = server.sentinels
-        names = [
-            f"{group.master_name} of {sentinel.host}:{sentinel.port}"
-            for sentinel in group.addresses
-        ]
+    names = _sentinel_names(server.sentinels) or _addresses(masters)
     scope = f" (database {masters.entry.db})" if masters.entry.is_of_db else ""
     return tuple(f"{name}{scope}" for name in dict.fromkeys(names))
+
+
+def _addresses(masters: Masters) -> list[str]:
+    links = (masters.entry, *masters.links.values())
+    return [str(link.address.without_login()).partition("://")[2] for link in links]
+
+
+def _sentinel_names(group: Sentinels | None) -> list[str]:
+    if group is None:
+        return []
+    return [f"{group.master_name} of {at.host}:{at.port}" for at in group.addresses]

@@ -12,11 +12,11 @@ from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.bullmq.text import to_bytes
 from sturdis.errors import ArchiveError
 from sturdis.exports import live, retention, storage
+from sturdis.exports.live import Paired
 from sturdis.exports.records import Listing, Loss, QueueState, Record, event_order
 from sturdis.jobs.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
 from sturdis.redis import events, queues
-from sturdis.redis.client import Link, ask
-from sturdis.redis.masters import Masters
+from sturdis.redis.client import ask
 from sturdis.replies import strings
 
 AT_ONCE = 500
@@ -26,7 +26,7 @@ def with_returns(
     store: Store,
     listing: Listing,
     newest: Record,
-    masters: Masters,
+    server: Paired,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> tuple[Loss, ...]:
     """Return an export's unaccepted losses, with `back` set to the queues restored by now.
@@ -37,31 +37,26 @@ def with_returns(
     """
     checked = []
     for loss in retention.recorded(newest, listing):
-        states = [*_live_states(masters, retention.missing(loss, listing), loss)]
-        restored = _restored_queues(store, loss, masters, states, checkpoint) if states else []
+        states = [*_live_states(server, retention.missing(loss, listing), loss)]
+        restored = _restored_queues(store, loss, server, states, checkpoint) if states else []
         updated = replace(loss, back=(*loss.back, *restored))
         checked.append(replace(updated, is_made_up=not retention.missing(updated, listing)))
     return tuple(checked)
 
 
-def _live_states(masters: Masters, names: Sequence[Queue], loss: Loss) -> Iterator[QueueState]:
+def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator[QueueState]:
     for name in names:
-        with live.on_server(masters, name) as (link, queue):
+        with server.select(name) as (link, queue):
             # Some applications delete queues all day: read their files only after a restore.
             if loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]:
                 for state in live.states(link, [queue]).values():
                     yield replace(state, db=name.db or 0)
 
 
-def _on_server(masters: Masters, state: QueueState) -> tuple[Link, Queue]:
-    queue = live.name_on(masters.entry, state.name)
-    return masters.link_of(queue), queue
-
-
 def _restored_queues(
     store: Store,
     loss: Loss,
-    masters: Masters,
+    server: Paired,
     states: Sequence[QueueState],
     checkpoint: Callable[[], None],
 ) -> list[Queue]:
@@ -70,7 +65,7 @@ def _restored_queues(
         record = storage.record_of(store, loss)
         exported = {state.name: state for state in record.queues}
         checks = {
-            (state.prefix, state.queue, state.db): _Check(masters, state, exported[state.name])
+            (state.prefix, state.queue, state.db): _Check(server, state, exported[state.name])
             for state in states
         }
         pending = set(checks)
@@ -96,9 +91,10 @@ class _Check:
     no unfinished jobs, and then one is enough.
     """
 
-    def __init__(self, masters: Masters, now: QueueState, exported: QueueState) -> None:
+    def __init__(self, server: Paired, now: QueueState, exported: QueueState) -> None:
         self.name, self._live, self._exported = now.name, now, exported
-        self._link, self._queue = _on_server(masters, now)
+        with server.select(now.name) as (link, queue):
+            self._link, self._queue = link, queue
         self._batch: list[JobLine | SchedulerLine] = []
         self._marks = Marks()
         self._restored: set[tuple[bytes, int]] | None = None

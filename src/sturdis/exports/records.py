@@ -13,6 +13,7 @@ from msgspec import Struct
 from sturdis import formats, units
 from sturdis.archive import layout
 from sturdis.archive.loss import losses
+from sturdis.archive.pairing import Server
 from sturdis.bullmq import events
 from sturdis.bullmq.queues import Queue
 
@@ -218,6 +219,22 @@ class Record(Struct, frozen=True, kw_only=True):
     missed: tuple[MissedEvents, ...] = ()
     """The most recent journal gaps and evictions."""
     accident: Accident | None = None
+
+    @property
+    def server(self) -> Server:
+        """The exported server. Each of `sources` ends with its database, if one was named."""
+        names, db = set(self.run_ids), None
+        for source in self.sources:
+            name, _, scope = source.partition(" (database ")
+            names.add(name)
+            db = int(scope.removesuffix(")")) if scope else None
+        return Server(frozenset(names), db)
+
+    @property
+    def queue_names(self) -> set[Queue]:
+        """The exported queues, and those that have lost jobs before."""
+        lost = {name for loss in self.losses for name in loss.queues}
+        return lost | {state.name for state in self.queues}
 
     @property
     def counters(self) -> Counters:

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 
 from sturdis import units
 from sturdis.archive.layout import EXPORTS_MARKER
+from sturdis.archive.pairing import Pairing
 from sturdis.archive.primary import lost_master
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.store import Store
@@ -21,7 +22,7 @@ from sturdis.exports.changes import Baseline, Changes, Sighting
 from sturdis.exports.journal.recorder import Recorder
 from sturdis.exports.ledger import accidents
 from sturdis.exports.ledger.filing import Findings, Later
-from sturdis.exports.live import Pulse
+from sturdis.exports.live import Paired, Pulse
 from sturdis.exports.records import Listing, Loss, MissedEvents, Record
 from sturdis.facts import Unseen
 from sturdis.jobs import discovery, restore_file, scripts
@@ -79,15 +80,14 @@ def take(
             with Masters(link) as masters:
                 sources, count = live.sources(server, masters), masters.count
                 counters = live.counters(masters)
-            if previous and not adopt:
-                _require_same_server(store, previous, sources)
-            began = _begin(store, listing, previous, journal)
+                paired = _pair(store, previous, server, masters, adopt=adopt)
+                began = _begin(store, listing, previous, journal)
+                known = _with_returns(store, listing, previous, paired, checkpoint)
             full_ms = base.begin(began, counters.run_ids)
-            known = _with_returns(store, listing, previous, link, checkpoint) if previous else ()
             sightings, commands = _export(link, server.name, path, base, checkpoint)
             states = {sighting.state.name: sighting.state for sighting in sightings.values()}
             later = Later(began, max(began, clock.now_ms()), states, counters, previous_ms)
-            lost = _compare(store, previous, later, path, link, journal=journal, check=checkpoint)
+            lost = _compare(store, previous, later, path, paired, journal=journal, check=checkpoint)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
         base.keep(path, sightings)
     record = Record(
@@ -136,7 +136,7 @@ def _compare(
     previous: Record | None,
     later: Later,
     path: Path,
-    link: Link,
+    paired: Paired,
     *,
     journal: Recorder | None,
     check: Checkpoint,
@@ -145,14 +145,17 @@ def _compare(
     if previous is None:
         return Findings()
     followed = (journal and journal.sync()) or ()
-    with Masters(link) as masters:
+    with Masters(paired.masters.entry) as masters:  # slots may have moved during the export
         # A flush during the export must count for this comparison, and for the next.
         now = replace(later, counters=live.counters(masters))
+        paired = replace(paired, masters=masters)
+        if paired.pairing.is_source:  # jobs of databases that are no longer exported are not lost
+            now = replace(now, only_db=paired.pairing.into_db)
 
         def compare(base: Record) -> Findings:
             lines = (line for _offset, line in restore_file.lines(path))
             return accidents.until_export(
-                store, base, now, lines, masters, into=store, followed=followed, checkpoint=check
+                store, base, now, lines, paired, into=store, followed=followed, checkpoint=check
             )
 
         try:
@@ -171,24 +174,32 @@ def _last_export(store: Store, known: Record | None) -> tuple[Listing, Record | 
 
 
 def _with_returns(
-    store: Store, listing: Listing, previous: Record, link: Link, checkpoint: Checkpoint
+    store: Store, listing: Listing, previous: Record | None, paired: Paired, checkpoint: Checkpoint
 ) -> tuple[Loss, ...]:
     """Return the previous record's losses, with `back` set to the queues restored by now.
 
     This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
-    with Masters(link) as masters:
-        return losses.with_returns(store, listing, previous, masters, checkpoint)
+    return losses.with_returns(store, listing, previous, paired, checkpoint) if previous else ()
 
 
-def _require_same_server(store: Store, previous: Record, sources: tuple[str, ...]) -> None:
-    if not {*sources} & {*previous.sources}:
+def _pair(
+    store: Store, previous: Record | None, server: Reached, masters: Masters, *, adopt: bool
+) -> Paired:
+    """Pair the store with the server. Without `adopt`, refuse another server or database."""
+    if previous is None:
+        return Paired(masters, Pairing(is_source=True, from_db=None, into_db=None))
+    paired = live.pair_with(masters, server.sentinels, previous)
+    is_same = paired.pairing.is_source and previous.server.db == server.address.named_db
+    if not (is_same or adopt):
+        sources = live.sources(server, masters)
         raise ArchiveError(
             "archive.not_ours",
-            f"the exports at {store} are of another server",
+            f"the exports at {store} are of another server or database",
             why=f"the last one is of {units.listed(previous.sources, 3)}, and this is {sources[0]}",
             do="name an empty folder or prefix; if this server has replaced that one, add --adopt",
         )
+    return paired
 
 
 def _export(

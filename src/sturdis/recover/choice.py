@@ -6,17 +6,19 @@ two exports. "Earlier releases" are those of Sturdis, which did not store accide
 
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import units
+from sturdis.address import Sentinels
 from sturdis.archive.layout import shown_time
+from sturdis.archive.pairing import Pairing
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.commands import PLAIN
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, UsageError
 from sturdis.exports import live, retention, storage
 from sturdis.exports.journal import segments
 from sturdis.exports.ledger import accidents
@@ -96,17 +98,27 @@ class Choice(Struct, frozen=True):
 class Chooser:
     """Finds the accidents of some queues in a store of exports; no names mean all queues.
 
-    Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`.
+    Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`;
+    and `UsageError` if several databases would be merged.
 
     Args:
         store: The exports.
         link: The server that is restored into.
         names: The queues.
         scratch: Gets the accidents that the store has not recorded.
+        sentinels: Those through which the server was reached.
     """
 
-    def __init__(self, store: Store, link: Link, names: Sequence[Queue], scratch: Store) -> None:
+    def __init__(
+        self,
+        store: Store,
+        link: Link,
+        names: Sequence[Queue],
+        scratch: Store,
+        sentinels: Sentinels | None = None,
+    ) -> None:
         self._store, self._link, self._names, self._scratch = store, link, names, scratch
+        self._sentinels = sentinels
         self.listing = storage.openable(store, require_listing(store))
         self._unsearched_ms = 0
         """The time before which exports of earlier releases were not compared."""
@@ -230,16 +242,34 @@ class Chooser:
         return self._newest.is_journaled
 
     @cached_property
+    def _pairing(self) -> Pairing:
+        newest_and_journal = islice(stored_queues(self._store), 2)
+        stored = [*filter(self._is_chosen, chain.from_iterable(newest_and_journal))]
+        with Masters(self._link) as masters:
+            pairing = live.pair_with(masters, self._sentinels, self._newest, stored).pairing
+        if pairing.is_ambiguous:
+            raise UsageError(
+                "usage",
+                f"the store has several databases, and the target names database {pairing.into_db}",
+                why="none of them has that number, and their queues would be mixed",
+                do="leave the database out of the target, or name a stored one",
+            )
+        return pairing
+
+    def _is_chosen(self, queue: Queue) -> bool:
+        return not self._names or any(queue.base == name.base for name in self._names)
+
+    def _matching(self, record: Record) -> list[QueueState]:
+        """Return the chosen queues of a record, in the databases that are restored."""
+        chosen = (state for state in record.queues if self._is_chosen(state.name))
+        return [state for state in chosen if self._pairing.restores(state.db)]
+
+    @cached_property
     def _recent(self) -> Findings:
         """The accidents since the newest export."""
         with Masters(self._link) as masters:
-            is_source = bool({*live.run_ids(masters)} & {*self._newest.run_ids}) or any(
-                str(self._link.address.without_login()).partition("://")[2] == source
-                for source in self._newest.sources
-            )
-            return accidents.until_now(
-                self._store, self._newest, masters, into=self._scratch, is_source=is_source
-            )
+            server = live.Paired(masters, self._pairing)
+            return accidents.until_now(self._store, self._newest, server, into=self._scratch)
 
     def _candidates(self, since_ms: int | None, *, is_searching: bool = True) -> list[Candidate]:
         """Return the accidents since `since_ms`, or the recent ones if None, oldest first."""
@@ -275,7 +305,7 @@ class Chooser:
 
     def _of_accident(self, record: Record, loss: Loss | None, store: Store | None) -> Candidate:
         assert record.accident is not None  # noqa: S101
-        part = Part(record, matching(record, self._link, self._names), store=store)
+        part = Part(record, self._matching(record), store=store)
         accident = record.accident
         return self._candidate(part, loss, accident.kind, accident.base_ms, accident.noticed_ms)
 
@@ -291,7 +321,7 @@ class Chooser:
                 hit.add(state.name)
         later = [time_ms for time_ms in self.listing.times if time_ms > loss.export_ms][:1]
         following = next(storage.newest_first(self._store, later), None)
-        states = [state for state in matching(record, self._link, self._names) if state.name in hit]
+        states = [state for state in self._matching(record) if state.name in hit]
         part = Part(record, states, following)
         return self._candidate(part, loss, _DELETION, loss.export_ms, max(later, default=0))
 
@@ -324,11 +354,12 @@ class Chooser:
         ]
         candidates, size, compared = list[Candidate](), 0, 0
         with Masters(self._link) as masters:
+            server, db = live.Paired(masters, self._pairing), self._pairing.from_db
             for after, before in pairwise(storage.newest_first(self._store, times)):
                 states = {state.name: state for state in after.queues}
                 end_ms = after.time_ms + after.took_ms
-                later = Later(after.time_ms, end_ms, states, after.counters, before.time_ms)
-                chosen = matching(before, self._link, self._names)
+                later = Later(after.time_ms, end_ms, states, after.counters, before.time_ms, db)
+                chosen = self._matching(before)
                 if before.time_ms in known or all(
                     accidents.is_unchanged(state, later) for state in chosen
                 ):
@@ -340,7 +371,7 @@ class Chooser:
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
                     findings = accidents.until_export(
-                        self._store, before, later, lines, masters, into=self._scratch
+                        self._store, before, later, lines, server, into=self._scratch
                     )
                 except ArchiveError as error:
                     if error.code != "archive.damaged":
@@ -391,21 +422,6 @@ def _choice(
         for accident in others
     ]
     return Choice(parts, not_undone)
-
-
-def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:
-    """Return the exported queues with these names, or all if there are no names.
-
-    If the target's address selects a database, queues of that database are preferred.
-    """
-    groups: list[Sequence[QueueState]] = [
-        [state for state in record.queues if state.name.base == name.base] for name in names
-    ]
-    matches: list[QueueState] = []
-    for group in groups or [record.queues]:
-        in_target_db = [state for state in group if state.db == link.db]
-        matches += in_target_db if in_target_db and (link.is_of_db or link.db) else group
-    return matches
 
 
 def require_listing(store: Store) -> Listing:

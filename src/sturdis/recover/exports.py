@@ -97,7 +97,7 @@ class SeenJobs:
 
 def destination(link: Link, queue: Queue) -> Queue:
     """Return the queue to restore into: in its own database, unless the target names one."""
-    return Queue(queue.prefix, queue.name) if link.is_of_db or link.db else queue
+    return queue if link.address.named_db is None else Queue(queue.prefix, queue.name)
 
 
 def find(

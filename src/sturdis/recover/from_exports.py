@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from sturdis import units
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.folder_store import FolderStore
@@ -44,7 +46,7 @@ class ExportsSource:
     ) -> Request:
         """See `Source.prepare`."""
         points.refuse_time_of_day(self.store, (), moment)
-        return request
+        return replace(request, sentinels=server.sentinels if server else None)
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
         """See `Source.look_up`."""
@@ -63,7 +65,8 @@ class ExportsSource:
             encryption.unopened(store, storage.listing(store).times), request.wanted
         )
         with temporary_folder("accidents") as folder:
-            chooser = choice.Chooser(store, link, request.queues, FolderStore(str(folder)))
+            scratch = FolderStore(str(folder))
+            chooser = choice.Chooser(store, link, request.queues, scratch, request.sentinels)
             with encryption.searching(unopened):
                 chosen = chooser.choose(request.wanted, only=request.only)
             outcomes = exports.find(store, chosen.parts, link, path, request.options)

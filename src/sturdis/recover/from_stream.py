@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from sturdis.archive import segments
 from sturdis.archive.layout import shown_time
 from sturdis.archive.loss.deletions import Event
+from sturdis.archive.pairing import Server, pair
 from sturdis.archive.status import status_of
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
@@ -86,7 +87,8 @@ class StreamSource:
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
-        db = link.db if link and link.is_of_db else None
+        # The stream does not list its databases, so none is moved, whichever server this is.
+        db = pair(Server(), set(), Server(db=link.address.named_db if link else None)).from_db
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]

@@ -158,7 +158,7 @@ def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, st
 def _lacking(live: Link, queue: Queue, losses: Sequence[Loss]) -> Iterator[tuple[Loss, str]]:
     names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
     commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
-    with queues.selected(live, queue.db):
+    with queues.selected(live, queue.db or 0):
         replies = iter(ask(live, commands))
     for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
         losses, names, replies, replies, strict=True
@@ -175,7 +175,7 @@ def _lost_schedulers(live: Link | None, lost: LostJobs) -> list[str]:
     names = sorted(lost.history.lost_schedulers)
     if live and names:
         queue = lost.queue
-        with queues.selected(live, queue.db):
+        with queues.selected(live, queue.db or 0):
             scores = ask(live, [("ZSCORE", queue.key("repeat"), name) for name in names])
         names = [name for name, score in zip(names, scores, strict=True) if score is None]
     return [*map(to_text, names)]

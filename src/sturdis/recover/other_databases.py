@@ -53,7 +53,9 @@ def left_out(
         return []
     bases = {queue.base for queue in request.queues}
     parts = []
-    for loss in reversed(status.losses):
+    # Restoring onto another server shows that it replaces the source.
+    suspected = [status.suspected] if status.suspected and restored else []
+    for loss in reversed([*status.losses, *suspected]):
         queues = [
             queue
             for queue in loss.queues

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 
 from msgspec import Struct, field
 
+from sturdis.address import Sentinels
 from sturdis.archive.layout import Unopened
 from sturdis.archive.loss.deletions import Event
 from sturdis.bullmq.queues import Queue
@@ -67,6 +68,8 @@ class Request(Struct, frozen=True):
     """The scratch server's program; None picks an installed one that reads the snapshot."""
     is_current: bool = True
     """Whether an archive of the stream has all that the live server has written."""
+    sentinels: Sentinels | None = None
+    """Those of the live server, which identify it after a failover."""
 
 
 class Outcome(Struct):

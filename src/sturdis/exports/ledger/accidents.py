@@ -24,6 +24,7 @@ from sturdis.exports.ledger import book as books
 from sturdis.exports.ledger import evidence, relapse
 from sturdis.exports.ledger.book import Account, Book, NotUnchangedError
 from sturdis.exports.ledger.filing import Findings, Later, conclude
+from sturdis.exports.live import Paired
 from sturdis.exports.records import (
     DAMAGED,
     Progress,
@@ -35,7 +36,6 @@ from sturdis.jobs.export_format import QueuePart
 from sturdis.jobs.spill import spill
 from sturdis.local import clock
 from sturdis.redis import events
-from sturdis.redis.masters import Masters
 
 ARCHIVER_SECONDS = 8.0
 """Longest wait for a running archiver's journal to catch up with the server."""
@@ -77,7 +77,7 @@ def until_export(
     base: Record,
     later: Later,
     lines: Iterable[QueuePart],
-    masters: Masters,
+    server: Paired,
     *,
     into: Store,
     followed: Collection[Queue] = (),
@@ -90,7 +90,7 @@ def until_export(
         base: The earlier export.
         later: The state that the later export found when it began.
         lines: Its lines.
-        masters: The server, for the events that the journal lacks.
+        server: The server, for the events that the journal lacks.
         into: Where the accidents are stored.
         followed: The queues whose events are in the journal up to the end of the later export.
         checkpoint: Called between two steps; raises to cancel.
@@ -98,7 +98,7 @@ def until_export(
     names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
 
     def compare(unchanged: Collection[Queue]) -> Findings:
-        with _opened(base) as book:
+        with _opened(base, later.only_db) as book:
             for name in unchanged:
                 book.account(name).is_unchanged = True
             if book.changed:
@@ -108,10 +108,10 @@ def until_export(
                 book.replay(segment, is_early=segment.time_ms < later.time_ms)
             changed = book.changed
             for name in changed.keys() - {*followed}:
-                _catch_up(book, changed[name], masters, later.queues.get(name))
+                _catch_up(book, changed[name], server, later.queues.get(name))
             relapse.adopt(store, book, later.queues)
             evidence.see_export(book, lines if changed else (), changed)
-            return conclude(book, later, masters, into, followed)
+            return conclude(book, later, server, into, followed)
 
     try:
         return compare([state.name for state in base.queues if is_unchanged(state, later)])
@@ -119,42 +119,44 @@ def until_export(
         return compare(())
 
 
-def until_now(
-    store: Store, newest: Record, masters: Masters, *, into: Store, is_source: bool
-) -> Findings:
+def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> Findings:
     """Store the accidents between the newest export and the server's current state.
 
-    `is_source` means that this is the backed-up server, so its archiver is given time to catch up.
+    The source is compared in all databases, so that an accident has one name under any address,
+    and its archiver is given time to catch up. Another server may have only one database.
     """
+    only_db = None if server.pairing.is_source else server.pairing.from_db
 
     def compare(base: Record) -> Findings:
-        with _opened(base) as book:
-            states, followed = _see_now(store, book, masters, is_source=is_source)
+        with _opened(base, only_db) as book:
+            states, followed = _see_now(store, book, server)
             now_ms = clock.now_ms()
-            later = Later(now_ms, now_ms, states, live.counters(masters), newest.time_ms)
-            return conclude(book, later, masters, into, followed)
+            later = Later(now_ms, now_ms, states, live.counters(server.masters), newest.time_ms)
+            return conclude(book, later, server, into, followed)
 
     return since_intact_export(store, newest, compare)
 
 
 def _see_now(
-    store: Store, book: Book, masters: Masters, *, is_source: bool
+    store: Store, book: Book, server: Paired
 ) -> tuple[Mapping[Queue, QueueState], Collection[Queue]]:
     """Bring a book up to date. Return the live queues, and those that the journal covers."""
     book.load(storage.lines(store, book.base))
     _replay_new(store, book)
-    states, last_ms = _states(book, masters), segments.time_of(max(book.segments, default=""))
+    states, last_ms = _states(book, server), segments.time_of(max(book.segments, default=""))
     last_ms = last_ms or (book.base.time_ms if book.base.is_journaled else 0)
-    is_running = is_source and not book.has_ended and not segments.is_overdue(last_ms)
+    is_running = (
+        server.pairing.is_source and not book.has_ended and not segments.is_overdue(last_ms)
+    )
     if is_running:
-        is_running = _await_journal(store, book, lambda: _has_caught_up(book, masters, states))
-    states = _states(book, masters)
+        is_running = _await_journal(store, book, lambda: _has_caught_up(book, server, states))
+    states = _states(book, server)
     for name, account in book.accounts.items():
         if not account.is_bull:
-            _catch_up(book, account, masters, states.get(name))
+            _catch_up(book, account, server, states.get(name))
     relapse.adopt(store, book, states)
     for name, account in book.accounts.items():
-        with live.on_server(masters, name) as (link, queue):
+        with server.select(name) as (link, queue):
             evidence.see_server(book, account, link, queue)
     seen_at, stored = time.monotonic(), len(book.segments)
 
@@ -196,9 +198,9 @@ def _await_journal(
 
 
 @contextmanager
-def _opened(base: Record) -> Iterator[Book]:
+def _opened(base: Record, only_db: int | None) -> Iterator[Book]:
     with spill(books.SCHEMA) as database:
-        yield Book(database, base)
+        yield Book(database, base, only_db)
 
 
 def is_unchanged(state: QueueState, later: Later) -> bool:
@@ -208,24 +210,24 @@ def is_unchanged(state: QueueState, later: Later) -> bool:
     return is_same and bool(state.before.last_event)
 
 
-def _catch_up(book: Book, account: Account, masters: Masters, now: QueueState | None) -> None:
+def _catch_up(book: Book, account: Account, server: Paired, now: QueueState | None) -> None:
     if account.is_bull:
         book.note_gap(account, "unsubscribed", clock.now_ms())
         return
-    with live.on_server(masters, account.name) as (link, queue):
+    with server.select(account.name) as (link, queue):
         evidence.catch_up(book, account, link, queue, now.progress if now else Progress())
 
 
-def _states(book: Book, masters: Masters) -> dict[Queue, QueueState]:
+def _states(book: Book, server: Paired) -> dict[Queue, QueueState]:
     states = {}
     for name in book.accounts:
-        with live.on_server(masters, name) as (link, queue):
-            for state in live.states(link, [queue], masters.name_of(queue)).values():
+        with server.select(name) as (link, queue):
+            for state in live.states(link, [queue], server.masters.name_of(queue)).values():
                 states[name] = replace(state, db=name.db or 0)
     return states
 
 
-def _has_caught_up(book: Book, masters: Masters, states: Mapping[Queue, QueueState]) -> bool:
+def _has_caught_up(book: Book, server: Paired, states: Mapping[Queue, QueueState]) -> bool:
     """Return whether the journal has reached these queue states, and has recorded every gap."""
     for name, account in book.accounts.items():
         if name not in states and account.exported is None:  # the journal has just found it
@@ -235,7 +237,7 @@ def _has_caught_up(book: Book, masters: Masters, states: Mapping[Queue, QueueSta
             continue
         if order(account.cursor) < order(last):
             return False
-        with live.on_server(masters, name) as (link, queue):
+        with server.select(name) as (link, queue):
             if not events.holds(link, queue, account.cursor):
                 return False
     return True

@@ -133,9 +133,13 @@ class Book:
     Args:
         database: An SQLite database with `SCHEMA`.
         base: The export's record.
+        only_db: Limits the book to the queues of one database.
     """
 
-    def __init__(self, database: sqlite3.Connection, base: Record) -> None:
+    def __init__(
+        self, database: sqlite3.Connection, base: Record, only_db: int | None = None
+    ) -> None:
+        self._only_db = only_db
         self._run, self._run_many, self.base = database.execute, database.executemany, base
         self.accounts: dict[Queue, Account] = {}
         self.file = f"{base.time_ms:x}"
@@ -144,7 +148,7 @@ class Book:
         self.segments: set[str] = set()
         self.has_ended = False
         """Whether the archiver of the last segment has stopped."""
-        for state in base.queues:
+        for state in (state for state in base.queues if self._covers(state.name)):
             account = self.account(state.name)
             account.exported, account.cursor = state, state.before.last_event
         self._with_open_loss = {
@@ -160,6 +164,9 @@ class Book:
             name: account for name, account in self.accounts.items() if not account.is_unchanged
         }
 
+    def _covers(self, name: Queue) -> bool:
+        return self._only_db in (None, name.db or 0)
+
     def account(self, name: Queue) -> Account:
         """Return a queue's account, creating it if needed."""
         if name not in self.accounts:
@@ -169,8 +176,8 @@ class Book:
     def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
         """Load the lines of an export, each given as a pair of decoded and raw line."""
         for line, content in lines:
-            account, self.file = self.account(queue_of(line)), line.file
-            if account.is_unchanged:
+            name, self.file = queue_of(line), line.file
+            if not self._covers(name) or (account := self.account(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
                 job = to_bytes(line.id)
@@ -208,7 +215,7 @@ class Book:
                 if account.is_bull:
                     self.note_gap(account, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
-        for block in segment.blocks:
+        for block in (block for block in segment.blocks if self._covers(block.name)):
             self.apply(block, is_early=is_early)
             if block.changes and block.major == BULL:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])

@@ -16,11 +16,12 @@ from sturdis.archive.layout import shown_time
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_text
-from sturdis.exports import live, storage
+from sturdis.exports import storage
 from sturdis.exports.ledger import evidence, sorting, verdicts
 from sturdis.exports.ledger.book import Account, Book
 from sturdis.exports.ledger.sorting import Context, Share
 from sturdis.exports.ledger.verdicts import LOSSES, Kind
+from sturdis.exports.live import Paired
 from sturdis.exports.records import (
     Accident,
     Counters,
@@ -32,7 +33,6 @@ from sturdis.exports.records import (
 )
 from sturdis.jobs import export_format
 from sturdis.jobs.export_format import LISTED, End, Header, QueuePart, Source
-from sturdis.redis.masters import Masters
 
 
 class Findings(Struct, frozen=True):
@@ -73,10 +73,12 @@ class Later(Struct, frozen=True):
     counters: Counters
     previous_ms: int
     """The previous export's time. Accidents are named by it, one millisecond apart."""
+    only_db: int | None = None
+    """The only stored database that is compared with this state; None means all."""
 
 
 def conclude(
-    book: Book, later: Later, masters: Masters, into: Store, followed: Collection[Queue]
+    book: Book, later: Later, server: Paired, into: Store, followed: Collection[Queue]
 ) -> Findings:
     """Group a book's missing jobs into accidents, and store each in `into`.
 
@@ -84,7 +86,7 @@ def conclude(
     describes the arguments.
     """
     for name, account in book.changed.items():
-        with live.on_server(masters, name) as (link, queue):
+        with server.select(name) as (link, queue):
             evidence.see_marks(book, account, link, queue)
         now = later.queues.get(name)
         evidence.note_counters(

@@ -1,0 +1,44 @@
+"""Decides whether a server is the source of a backup, and which databases correspond."""
+
+from msgspec import Struct
+
+
+class Server(Struct, frozen=True):
+    """A server as a store has recorded it, or as it was reached."""
+
+    names: frozenset[str] = frozenset()
+    """Its addresses and Sentinel names, which survive a restart, and its run ids."""
+    db: int | None = None
+    """The database in its address; None covers all."""
+
+
+class Pairing(Struct, frozen=True):
+    """How the databases of a store correspond to those of a server."""
+
+    is_source: bool
+    from_db: int | None
+    into_db: int | None
+    """Only `from_db` is restored, into this one. If both are None, each returns to its own."""
+    is_ambiguous: bool = False
+    """Whether several stored databases could be meant. None of them is then restored."""
+
+    def restores(self, db: int) -> bool:
+        """Return whether a restore covers a stored database."""
+        return self.from_db in (None, db)
+
+    def compared_in(self, db: int) -> int:
+        """Return the server's database that shows whether a stored one has lost jobs."""
+        if self.is_source or self.into_db is None or db != self.from_db:
+            return db
+        return self.into_db
+
+
+def pair(stored: Server, databases: set[int], server: Server) -> Pairing:
+    """Pair a store whose queues are in `databases` with a server; see docs/restore.md#databases."""
+    is_source = not stored.names.isdisjoint(server.names)
+    has_backup = server.db in databases or (is_source and stored.db in (None, server.db))
+    if server.db is None or has_backup:
+        return Pairing(is_source, server.db, server.db)
+    if len(databases) == 1:  # the address can only mean a move
+        return Pairing(is_source, min(databases), server.db)
+    return Pairing(is_source, server.db, server.db, is_ambiguous=bool(databases))
