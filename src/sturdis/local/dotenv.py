@@ -5,10 +5,15 @@ on backticks, on `NAME: value`, and on a `#` in a value without quotes.
 """
 
 import codecs
+import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
+from sturdis import target
+from sturdis.address import APPLICATION_PASSWORD_VARIABLE, URL_VARIABLE
 from sturdis.errors import AccessError, UsageError
 
 _ASSIGNMENT = re.compile(
@@ -32,6 +37,28 @@ def find(folder: Path) -> Path | None:
         if (candidate / ".env").is_file():  # a folder of that name is a virtual environment
             return candidate / ".env"
     return None
+
+
+def find_with_server() -> str | None:
+    """Return the relative path of this project's `.env`, unless it is known to name no server."""
+    try:
+        path = find(Path.cwd())
+    except OSError:  # the current folder is deleted, or may not be searched
+        return None
+    with suppress(AccessError):  # reported only if the file is needed
+        if path and not any(map(read(path).get, target.APPLICATION_VARIABLES)):
+            return None
+    return os.path.relpath(path) if path else None
+
+
+@cache  # a long run must keep its server when the file is edited
+def server_variables(path: Path) -> Mapping[str, str]:
+    """Return the variables that describe the server; empty if unset. Raises as `read`, `expand`."""
+    variables, names = read(path), [URL_VARIABLE, APPLICATION_PASSWORD_VARIABLE]
+    if not expand(URL_VARIABLE, variables):
+        names += (target.HOST_VARIABLE, target.PORT_VARIABLE)
+        names += (target.USER_VARIABLE, target.TLS_VARIABLE, target.DB_VARIABLE)
+    return {name: expand(name, variables) for name in names}
 
 
 def read(path: Path) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """`sturdis doctor --copies`: compares kept copies with the master, and removes the redundant."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -39,7 +40,7 @@ def compare(
     from sturdis.restore.run import temporary_folder
 
     paths, results = copies.find(folder), []
-    with reach(request, spec, reads_only=True) as server:
+    with reach(_without_dotenv(request), spec, reads_only=True) as server:
         server.require_master("doctor --copies")
         announce(output, server)
         for path in paths:
@@ -87,6 +88,13 @@ def _values(copy: "Compared") -> dict[str, object]:
         "keys": _keys(copy),
         "unknown": copy.unknown or None,
     }
+
+
+def _without_dotenv(request: "TargetRequest | ClusterRequest") -> "TargetRequest | ClusterRequest":
+    """Rule `.env` out for `--copies`, which only reads the server, but then deletes files."""
+    from sturdis.target import TargetRequest
+
+    return replace(request, on_dotenv=None) if isinstance(request, TargetRequest) else request
 
 
 def _text(copy: "Compared") -> str:

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -36,7 +37,12 @@ def examine(
     """Print the problems in a log and of the server, if there is one; return the exit status."""
     from sturdis.cli.doctor import diagnoses
     from sturdis.doctor.logs import run
+    from sturdis.target import TargetRequest
 
+    if isinstance(request, TargetRequest) and request.dotenv:
+        again = f"{sturdis()} doctor ADDRESS --logs FILE"
+        output.aside(f"note: --logs does not use {request.dotenv}; to name a server: {again}")
+        request = replace(request, dotenv=None)
     rules = with_spec(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
     title = f"the log{'s' if paths[1:] else ''} {listed([_name(path) for path in paths], 3)}"

@@ -166,10 +166,6 @@ def _examine(
     html: str | None,
     verbose: bool,
 ) -> int:
-    from sturdis.cli.doctor import dotenv
-
-    if data is None:
-        request = dotenv.with_fallback(output, request, needs_server=not logs)
     if logs:
         return doctor_logs.examine(
             output, request, spec, logs, archive, ignore, verbose=verbose, expect=expect

@@ -254,6 +254,7 @@ class ReachOptions:
             UsageError: `usage.address`.
             AccessError: `access.unreadable`.
         """
+        from sturdis.local import dotenv
         from sturdis.target import TargetRequest
 
         if address is not None and addresses.parse(address).password is not None:
@@ -276,6 +277,8 @@ class ReachOptions:
             verb,
             master_name=self.master_name,
             on_billed=cost.announcer(output, verb),
+            dotenv=dotenv.find_with_server() if address is None else None,
+            on_dotenv=functools.cache(output.aside),  # once
         )
         _announce_unused_url(output, request)
         return request

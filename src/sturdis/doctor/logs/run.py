@@ -1,4 +1,4 @@
-"""Reads logs, and compares their errors with the server if there is one."""
+"""Reads logs, and compares their errors with the server if one is named."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -7,7 +7,8 @@ from io import BufferedReader
 from msgspec.structs import replace
 
 from sturdis import ignore as ignoring
-from sturdis.doctor.diagnosis import Diagnoses, accept
+from sturdis.address import TARGET_VARIABLE
+from sturdis.doctor.diagnosis import Diagnoses, accept, ranked
 from sturdis.doctor.logs import files, findings, observe
 from sturdis.doctor.logs.scan import scan_all
 from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
@@ -15,7 +16,7 @@ from sturdis.facts import Unseen
 from sturdis.invocation import sturdis
 from sturdis.reach.server import locate
 from sturdis.spec import Spec
-from sturdis.target import ClusterRequest, TargetRequest
+from sturdis.target import TYPED, ClusterRequest, ResolvedTarget, TargetRequest
 
 NO_TARGET = ("target.none", "target.ambiguous")
 
@@ -48,8 +49,7 @@ def examine(
     place, has_target = None, True
     if not isinstance(target, ClusterRequest):
         try:
-            address = locate(target, reads_only=True).address
-            place = address.host.lower(), address.port
+            place = _named_place(locate(target, reads_only=True))
         except TargetError as error:
             if error.code not in NO_TARGET or store is not None:
                 raise
@@ -64,9 +64,17 @@ def examine(
     except (TargetError, AccessError, ClusterError) as error:
         alone = findings.judge(title, scan, now=time.time())
         return accept(replace(alone, unseen=(*alone.unseen, _not_examined(error))), rules)
-    server = observe.server_now(target, spec, of_server)
+    is_named = place is not None or isinstance(target, ClusterRequest)
+    server = observe.server_now(target, spec, of_server) if is_named else None
     # The rules apply before the merge, so accepting a server's finding does not hide the log's.
-    return _combined(accept(findings.judge(title, scan, server, time.time()), rules), of_server)
+    of_log = accept(findings.judge(title, scan, server, time.time()), rules)
+    return _combined(of_log, of_server, is_named=is_named)
+
+
+def _named_place(located: ResolvedTarget) -> tuple[str, int] | None:
+    """Return host and port; None if nobody named the server, which is then no evidence."""
+    is_named = located.origin in (TYPED, TARGET_VARIABLE)
+    return (located.address.host.lower(), located.address.port) if is_named else None
 
 
 def _without_server(of_log: Diagnoses) -> Diagnoses:
@@ -75,15 +83,20 @@ def _without_server(of_log: Diagnoses) -> Diagnoses:
     return replace(of_log, notes=notes, next_steps=(again,))
 
 
-def _combined(of_log: Diagnoses, of_server: Diagnoses) -> Diagnoses:
+def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Diagnoses:
+    if is_named:
+        found, notes = findings.merged(of_log.found, of_server.found), []
+    else:
+        found = ranked((*of_log.found, *of_server.found))
+        notes = ["the log was not compared with this server; name its address if it is the log's"]
     return replace(
         of_server,
         target=f"{of_server.target}, and {of_log.target}",
-        found=findings.merged(of_log.found, of_server.found),
+        found=found,
         accepted=(*of_log.accepted, *of_server.accepted),
         accepted_unseen=(*of_log.accepted_unseen, *of_server.accepted_unseen),
         unseen=(*of_log.unseen, *of_server.unseen),
-        notes=(*of_log.notes, *of_server.notes),
+        notes=(*of_log.notes, *notes, *of_server.notes),
         other_errors=of_log.other_errors,
         next_steps=[step for step in of_server.next_steps if "--logs" not in step],
     )
