@@ -16,19 +16,7 @@ def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
         spec: The deployment's spec. Its `pod.affinity` is for the server alone.
         avoided: The weight and labels of pods whose nodes it avoids; by default the server's.
     """
-    preferred = [
-        {
-            "weight": weight,
-            "podAffinityTerm": {
-                "labelSelector": {"matchLabels": labels},
-                "topologyKey": "kubernetes.io/hostname",
-            },
-        }
-        for weight, labels in avoided or [(100, metadata.selector(spec))]
-    ]
-    anti_affinity = {
-        "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}
-    }
+    anti_affinity = metadata.anti_affinity(*(avoided or [(100, metadata.selector(spec))]))
     fields = workload.placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
     fields.pop("affinity", None)
     return fields | {"affinity": anti_affinity}

@@ -64,6 +64,21 @@ def meta(
     return fields | ({"annotations": all_annotations} if all_annotations else {})
 
 
+def anti_affinity(*avoided: tuple[int, dict[str, str]]) -> Manifest:
+    """Return the affinity that prefers nodes without certain pods, given by weight and labels."""
+    preferred = [
+        {
+            "weight": weight,
+            "podAffinityTerm": {
+                "labelSelector": {"matchLabels": labels},
+                "topologyKey": "kubernetes.io/hostname",
+            },
+        }
+        for weight, labels in avoided
+    ]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+
 def headless_name(spec: Spec) -> str:
     """Return the name of the Service that gives the pod its own DNS name."""
     return f"{spec.name}-{HEADLESS}"

@@ -123,16 +123,6 @@ def _unprivileged() -> Manifest:
     return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
-def _anti_affinity(app: str) -> Manifest:
-    """Return the anti-affinity that spreads the pods with the label `app` over nodes."""
-    term = {
-        "labelSelector": {"matchLabels": {"app": app}},
-        "topologyKey": "kubernetes.io/hostname",
-    }
-    preferred = [{"weight": 100, "podAffinityTerm": term}]
-    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
-
-
 REDIS_OPERATOR = "redis.redis.opstreelabs.in/v1beta2"
 SERVER_IMAGE = "quay.io/opstree/redis:v7.0.15"
 SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
@@ -388,7 +378,7 @@ def _pod_settings(spec: Spec, app: str) -> Manifest:
     placement.pop("imagePullSecrets", None)  # part of kubernetesConfig
     return placement | {
         "pdb": {"enabled": True, "maxUnavailable": 1},
-        "affinity": _anti_affinity(app) | spec.pod.affinity,
+        "affinity": metadata.anti_affinity((100, {"app": app})) | spec.pod.affinity,
         "podSecurityContext": workload.run_as(OPERATOR_USER, owns_volume=True),
         "securityContext": _unprivileged(),
     }

@@ -104,9 +104,4 @@ def disruption_budget(spec: Spec) -> Manifest:
 
 def apart(spec: Spec) -> Manifest:
     """Return the affinity that keeps the pods on different nodes, where there are enough."""
-    term = {
-        "labelSelector": {"matchLabels": metadata.selector(spec)},
-        "topologyKey": "kubernetes.io/hostname",
-    }
-    preferred = [{"weight": 100, "podAffinityTerm": term}]
-    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+    return metadata.anti_affinity((100, metadata.selector(spec)))
