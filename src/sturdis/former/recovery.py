@@ -231,3 +231,18 @@ def _job(name: str, line: JobLine) -> Job:
     parts = ((part, getattr(line, part)) for part in (*MORE, DEDUPLICATION))
     more = {part: tuple(map(to_bytes, values)) for part, values in parts if values}
     return Job(id=to_bytes(name), fields=fields, more=more, place=to_bytes(line.place))
+
+
+def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:
+    """Return the exported queues with these names, or all if there are no names.
+
+    If the target's address selects a database, queues of that database are preferred.
+    """
+    groups: list[Sequence[QueueState]] = [
+        [state for state in record.queues if state.name.base == name.base] for name in names
+    ]
+    matches: list[QueueState] = []
+    for group in groups or [record.queues]:
+        in_target_db = [state for state in group if state.db == link.db]
+        matches += in_target_db if in_target_db and (link.is_of_db or link.db) else group
+    return matches

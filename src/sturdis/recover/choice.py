@@ -11,7 +11,7 @@ from itertools import chain, islice, pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis import units
+from sturdis import former, units
 from sturdis.address import Sentinels
 from sturdis.archive.layout import shown_time
 from sturdis.archive.pairing import Pairing
@@ -461,3 +461,6 @@ def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
     listing = PLAIN.sturdis("archive", "list", str(store))
     do = f"name a time with --to; `{listing}` shows the exports"
     return ArchiveError("archive.moment", what, why=why, do=do)
+
+
+former.forward(__name__)
