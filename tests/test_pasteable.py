@@ -1,11 +1,13 @@
 """A command in advice ends its line."""
 
+import shlex
+
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sturdis.commands import PLAIN
-from sturdis.pasteable import commands_last
+from sturdis.pasteable import as_text, commands_last, split_commands
 
 pytestmark = pytest.mark.pure
 
@@ -57,3 +59,30 @@ def test_prose_and_commands_get_separate_lines(advice, lines):
 def test_no_name_splits_a_command(pieces):
     command = PLAIN.sturdis("queues retry", "".join(pieces), "7")
     assert commands_last(f"{command}    retries them") == f"{command}\n  retries them"
+
+
+PIECES = (
+    "npm ",
+    "docker",
+    "sturdis doctor",
+    "touch x",
+    "; ",
+    ": ",
+    ", ",
+    "then ",
+    "    ",
+    *"'\"`\\$(a ",
+)
+USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
+
+
+@settings(max_examples=1000)
+@given(USERS_TEXT, USERS_TEXT)
+def test_marked_text_neither_adds_nor_hides_a_command(name, error):
+    advice = f"jobs of {as_text(name)} failed: {as_text(error)} today; sturdis doctor    shows it"
+    assert [command for _prose, command in split_commands(advice)] == ["sturdis doctor", ""]
+
+
+@given(USERS_TEXT)
+def test_marked_text_with_a_second_command_is_one_word_of_a_shell(error):
+    assert len(shlex.split(as_text(f"{error}; touch x"))) == 1

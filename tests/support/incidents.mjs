@@ -9,6 +9,7 @@ const v6 = createRequire(new URL('../../examples/bullmq/package.json', import.me
 const older = createRequire(new URL('../bullmq/package.json', import.meta.url));
 const [v3, v5, Bull] = ['bullmq-3', 'bullmq-5', 'bull'].map((name) => older(name));
 const redis = new (older('ioredis'))(connection);
+const suffix = process.argv[3] ?? ''; // of each queue's name
 const HOUR = 3_600_000;
 const forever = () => new Promise(() => {});
 const until = async (holds) => { while (!(await holds())) await sleep(20); };
@@ -274,7 +275,7 @@ const incidents = {
   },
 };
 
-await Promise.all(Object.entries(incidents).map(async ([name, provoke]) => { cures[name] = await provoke(name); }));
+await Promise.all(Object.entries(incidents).map(async ([name, provoke]) => { cures[name] = await provoke(name + suffix); }));
 console.log('ready');
 for await (const line of createInterface({ input: process.stdin })) {
   await cures[line]?.();

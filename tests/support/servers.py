@@ -14,7 +14,7 @@ from typing import Any, Self
 from sturdis.address import Address
 from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
-from sturdis.replies import Command, Reply
+from sturdis.replies import Command, Reply, counted_memory
 
 LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01
@@ -115,6 +115,12 @@ def start_server(
             yield Server(port, process)
         finally:
             process.kill()
+
+
+def leave_free(server: Server, free: int) -> None:
+    """Set maxmemory so that this many bytes are free."""
+    limit = counted_memory(server.info("memory")) + free
+    assert server.call("CONFIG", "SET", "maxmemory", limit) == b"OK"
 
 
 def answers(port: int, process: subprocess.Popen[Any], ready: str) -> bool:

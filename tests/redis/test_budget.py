@@ -1,0 +1,173 @@
+"""Reads within the budget give what an unbounded read gives, or say what they left out."""
+
+import json
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.address import Address
+from sturdis.bullmq.events import parse
+from sturdis.bullmq.queues import Queue
+from sturdis.exports.journal import capture
+from sturdis.jobs import reader
+from sturdis.jobs.follow import Follower
+from sturdis.queues import export_run
+from sturdis.redis import events, room
+from sturdis.redis.client import Link, NoRoomError
+from sturdis.redis.masters import Masters
+from tests import matrix
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, leave_free, start_server
+from tests.support.watching import waiting
+
+QUEUE, OTHER = Queue("bull", "reports"), Queue("bull", "mails")
+LARGE = "x" * 3_000_000
+
+
+@pytest.mark.pure
+@given(st.lists(st.integers(0, 30)), st.integers(1, 40))
+def test_batches_keep_the_order_and_the_limit(sizes, limit):
+    batches = [sizes[batch] for batch in room.batches(sizes, limit)]
+    assert [size for batch in batches for size in batch] == sizes
+    assert all(sum(batch) <= limit or len(batch) == 1 for batch in batches)
+
+
+@pytest.mark.pure
+@given(
+    st.integers(1, 1 << 36),
+    st.integers(room.FULL_BYTES, 1 << 36),
+    st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
+)
+def test_a_reply_fits_twice_into_the_free_memory(used, free, policy):
+    limits = room.room_of(
+        {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
+    )
+    assert limits.batch <= limits.item < free / 2
+    assert limits.batch < 10_000_000
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path) as started:
+        started.call_all([*waiting("reports", 3), *waiting("mails", 3)])
+        yield started
+
+
+def linked(server, *rules):
+    server.call("ACL", "SETUSER", "reader", "on", "nopass", "~*", "allchannels", "+@all", *rules)
+    return Link(Address(LOOPBACK, server.port, username="reader"))
+
+
+def completed(queue, job, result, event_id="*"):
+    return (
+        "XADD",
+        queue.key("events"),
+        event_id,
+        "event",
+        "completed",
+        "jobId",
+        job,
+        "returnvalue",
+        result,
+    )
+
+
+def followed(link, follower):
+    """Return the events of each queue until the follower has no more; none may be missed."""
+    by_queue = {}
+    while batches := follower.read(Masters(link)):
+        for batch in batches:
+            assert not batch.gap
+            by_queue.setdefault(batch.queue, []).extend(batch.events)
+    return by_queue
+
+
+@pytest.mark.parametrize("row", matrix.params())
+def test_pages_add_up_to_the_whole_key(row, tmp_path):
+    draw = random.Random(str(row))  # noqa: S311
+    values = [str(number) * draw.choice((1, 1, 20_000, 150_000)) for number in range(150)]
+    with start_server(tmp_path, server=row.server) as server:
+        for number, value in enumerate(values):
+            event = completed(QUEUE, number, value, f"{1 + number // 3}-{number % 3}")
+            server.call_all(
+                [event, ("RPUSH", "1:logs", value), ("HSET", "1:processed", number, value)]
+            )
+        whole = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
+        for rules, free in (((), 3 << 20), (["-memory"], 3 << 20), (["-@scripting"], 200 << 20)):
+            leave_free(server, free)
+            with linked(server, *rules) as link, Follower() as follower:
+                assert [*events.read(link, QUEUE)] == whole
+                assert [*events.read_range(link, QUEUE, "XREVRANGE", "+", "-")] == whole[::-1]
+                follower.follow(QUEUE, whole[0].id)
+                assert followed(link, follower) == {QUEUE: whole[1:]}
+                assert [*reader.read_keys(link, "list", [b"1:logs"])] == [values]
+                (outcomes,) = reader.read_keys(link, "hash", [b"1:processed"])
+                assert sorted(outcomes[1::2]) == sorted(values)
+
+
+def test_an_event_that_does_not_fit_is_cut(server):
+    server.call_all([completed(QUEUE, 1, LARGE), completed(QUEUE, 2, "2")])
+    leave_free(server, 2 << 20)
+    with linked(server) as link:
+        seen = [(event.job, event.is_cut, event.detail) for event in events.read(link, QUEUE)]
+    assert seen[-2:] == [(b"1", True, b"null"), (b"2", False, b"2")]
+
+
+def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
+    server.call_all([completed(QUEUE, 1, LARGE), completed(OTHER, 1, "1")])
+    leave_free(server, 2 << 20)
+    with Follower() as follower:
+        follower.follow(QUEUE)
+        follower.follow(OTHER)
+        with linked(server, "-@scripting") as link:
+            assert ([*followed(link, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
+        leave_free(server, 20 << 20)
+        with linked(server, "-@scripting") as link:
+            assert followed(link, follower)[QUEUE][-1].detail == LARGE.encode()
+        assert not follower.unread
+
+
+def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
+    server.call("DEL", QUEUE.key("events"))
+    server.call_all(
+        [("XADD", QUEUE.key("events"), "*", "event", "added", "jobId", job) for job in "123"]
+    )
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, 2 << 20)
+    unread = []
+    with linked(server) as link:
+        changes = capture.fold(events.read(link, QUEUE))
+        chunks = capture.with_contents(link, QUEUE, changes, lambda: unread.append(1))
+        saved = [(change.id, bool(change.fields)) for chunk in chunks for change in chunk]
+    assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
+
+
+def answer(server, *words):
+    done = sturdis(*words, "--target", f"redis://{LOOPBACK}:{server.port}", "--json")
+    return done.returncode, json.loads(done.stdout)
+
+
+def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
+    server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
+    leave_free(server, 2 << 20)
+    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    assert (status, exported["jobs"], exported["coverage"]["complete"]) == (3, 5, False)
+    status, found = answer(server, "queues", "find", "reports")
+    assert (status, len(found["jobs"]), found["unevaluated"]) == (3, 2, 1)
+    assert answer(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
+    assert "jobs of bull:reports were not read" in str(answer(server, "doctor")[1]["unseen"])
+    with linked(server) as link, pytest.raises(NoRoomError):  # a repair deletes what this has saved
+        export_run.export(link, tmp_path / "whole.jsonl")
+    server.call("HDEL", QUEUE.key("2"), "failedReason")
+    leave_free(server, 2 << 20)
+    assert answer(server, "queues", "remove", "reports", "2", "--yes")[0] == 0
+    assert server.call("EXISTS", QUEUE.key("2")) == 0
+
+
+def test_a_server_that_refuses_writes_is_exported_whole(server):
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, -100_000)
+    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    assert (status, exported["jobs"]) == (0, 6)

@@ -1,0 +1,92 @@
+"""The ACL users of docs/security.md suffice, and our own refusals are no finding."""
+
+import json
+import os
+import re
+
+import pytest
+
+from sturdis.replies import texts
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import waiting
+from tests.targets import STORED, Site
+from tests.tiers import ROOT
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path, "--repl-diskless-sync-delay", "0") as started:
+        result = (
+            "XADD",
+            "bull:mails:events",
+            "*",
+            "event",
+            "completed",
+            "returnvalue",
+            "x" * 10**6,
+        )
+        of_bull = [
+            *waiting("legacy", 3),
+            ("DEL", "bull:legacy:meta", "bull:legacy:events", "bull:legacy:marker"),
+        ]
+        started.call_all([*waiting("mails", 3), *[result] * 10, ("SELECT", 1), *of_bull])
+        yield started
+
+
+def url_with(server, *rules):
+    assert server.call("ACL", "SETUSER", "reader", "reset", "on", ">secret", *rules) == b"OK"
+    return f"redis://reader:secret@{LOOPBACK}:{server.port}"
+
+
+def documented(purpose):
+    row = re.search(rf"\| {purpose} \| `(.*)` \|", (ROOT / "docs/security.md").read_text())
+    return row[1].replace("\\|", "|").split()
+
+
+def refused(server):
+    return [
+        texts(entry)[texts(entry).index("object") + 1] for entry in server.call("ACL", "LOG", 99)
+    ]
+
+
+def diagnosed(url):
+    result = json.loads(sturdis("doctor", url, "--json").stdout)
+    return {(finding["id"], finding["queue"]) for finding in result["findings"]}, result["unseen"]
+
+
+def test_doctor_and_watch_see_all_with_the_documented_rights(server):
+    with_all_rights = diagnosed(url_with(server, "~*", "&*", "+@all"))
+    url = url_with(server, *documented("`doctor` and `watch`"))
+    assert diagnosed(url) == with_all_rights
+    assert sturdis("watch", url, "--once").returncode == 0
+    assert refused(server) == []
+
+
+@pytest.mark.parametrize(
+    ("purpose", "words"), [("a backup by exports", ["--exports"]), ("a backup of the stream", [])]
+)
+def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, words, home):
+    site = Site([url_with(server, *documented(purpose))], {}, os.environ, home)
+    with site.started("archive run", "store", *words) as notices:
+        outcome = next(notice for notice in notices if notice["event"] in STORED)
+        assert (outcome["event"] == "archive-exported") == bool(words)
+        assert sturdis("archive", "prove", *site.words, "store").returncode == 0
+        assert refused(server) == []
+        server.call("FLUSHALL")
+        into = f"redis://{LOOPBACK}:{server.port}"
+        done = sturdis("restore", "store", "--all-queues", "--into", into, "--yes", "--no-pause")
+    lengths = server.call_all(
+        [("LLEN", "bull:mails:wait"), ("SELECT", 1), ("LLEN", "bull:legacy:wait")]
+    )
+    assert lengths == (3, b"OK", 3), done.stderr
+
+
+def test_what_sturdis_was_refused_is_no_finding(server):
+    url = url_with(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
+    for words in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):
+        sturdis(*words, "--target", url)
+    assert {"xread", "evalsha"} <= {*refused(server)}
+    assert ("clients.denied", None) not in diagnosed(f"redis://{LOOPBACK}:{server.port}")[0]

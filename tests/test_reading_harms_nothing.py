@@ -1,0 +1,189 @@
+"""No command that only reads costs a nearly full server a key, a write or a byte of its data.
+
+`SEEDS=40` tries more servers.
+"""
+
+import contextlib
+import json
+import os
+import random
+import re
+import subprocess
+import threading
+
+import click
+import pytest
+
+from sturdis.address import Address
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply
+from tests import matrix, tiers
+from tests.support import SUPPORT
+from tests.support.cli_commands import COMMANDS
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, TcpProxy, leave_free, start_server
+from tests.targets import RefusedError, Site
+
+pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
+
+NOT_TRIED = {
+    "cli": "sends what the user types",
+    "copy": "reads files",
+    "down": "ends the server",
+    "probe": "adds a job",
+    "queues board": "is bull-board, whose reads are its own",
+    "queues pause": "writes",
+    "queues resume": "writes",
+}
+
+VALUES = {"queue": "reports", "store": "store", "file": "jobs.jsonl"}
+"""What a command is given for a required parameter."""
+
+FORMS = {
+    "advise": ["--seconds 1s"],
+    "archive missing": ["store"],
+    "archive status": ["store"],
+    "doctor": ["--html page.html"],
+    "queues clean": ["--keep 1s"],
+    "queues find": ["", "reports --contains nowhere"],
+    "queues remove": ["--state failed"],
+    "queues restore": ["--skip-damaged"],
+    "queues show": ["", "7", "23"],
+    "restore": ["store --all-queues"],
+    "watch": ["--once"],
+}
+"""Further words for the commands that need some, or that read more with them."""
+
+USERS = {"all": (), "no scripts": ("-@scripting",), "no MEMORY": ("-memory",)}
+POLICIES = ("allkeys-lru", "noeviction")
+SERVERS = [
+    matrix.BY_NAME[name]
+    for name in ("valkey-9.1", "redis-7.0", "redis-8.8", "redis-6.2", "redis-7.4")
+]
+SEEDS = range(int(os.environ.get("SEEDS", "4")))
+
+
+def command_lines():
+    """Yield every command that takes a server; one that changes it only shows its plan."""
+    for name, command in COMMANDS.items():
+        if not isinstance(command, TargetCommand) or name in (*NOT_TRIED, "archive run"):
+            continue
+        words = name.split()
+        for parameter in command.params:
+            if parameter.name == "dry_run" and name not in ("doctor", "verify"):
+                words.append("--dry-run")
+            elif parameter.required:
+                option = parameter.opts[:1] if isinstance(parameter, click.Option) else []
+                words += [*option, VALUES[parameter.name]]
+        for form in FORMS.get(name, [""]):
+            yield [*words, *form.split()]
+
+
+class Meter(TcpProxy):
+    """Notes the most bytes that the server has sent between two requests."""
+
+    largest = current = 0
+
+    def asks(self, _sent):
+        self.current = 0
+
+    def answers(self, received):
+        self.current += len(received)
+        self.largest = max(self.largest, self.current)
+
+
+@contextlib.contextmanager
+def writing(server):
+    """Write as an application does, since the server checks its memory at each command."""
+    refusals, stop = [], threading.Event()
+
+    def write():
+        with Link(Address(LOOPBACK, server.port), reply_seconds=60) as link:
+            while not stop.wait(0.002):
+                if isinstance(reply := link.call("SET", "written", "1"), ErrorReply):
+                    refusals.append(reply)
+
+    server.call("SET", "written", "1")
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        yield refusals
+    finally:
+        stop.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def filled(folder, row, seed):
+    """Yield a server that has loaded the generated queues, and so holds nothing else."""
+    debug = ("--enable-debug-command", "yes") if row.release >= (7, 0) else ()
+    with start_server(folder, server=row.server) as server:
+        script = [tiers.program("node"), SUPPORT / "uneven.mjs", str(server.port), str(seed)]
+        subprocess.run(script, check=True)
+        server.call("DEL", "bull:reports:stalled-check", "bull:legacy:stalled-check")
+        server.call("SAVE")
+    with start_server(folder, *debug, server=row.server) as server:
+        yield server
+
+
+def archive_once(url, store, folder):
+    with Site([url], {}, os.environ, folder).started(
+        "archive run", store, "--exports", "--no-snapshots"
+    ) as notices:
+        assert any(notice["event"] == "archive-exported" for notice in notices)
+
+
+def seeds():
+    for seed in SEEDS:
+        row = SERVERS[seed % len(SERVERS)]
+        marks = [pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"reading-{seed}")]
+        yield pytest.param(seed, row, id=f"{seed}-{row}", marks=marks)
+
+
+@pytest.mark.parametrize(("seed", "row"), [*seeds()])
+def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
+    free = random.Random(seed).randrange(1_500_000, 4_500_000)  # noqa: S311
+    with filled(home / "data", row, seed) as server, Meter(server.port) as meter:
+        rules = [*USERS.values()][seed % len(USERS)]
+        server.call(
+            "ACL", "SETUSER", "reader", "on", ">secret", "~*", "allchannels", "+@all", *rules
+        )
+        url = f"redis://reader:secret@{LOOPBACK}:{meter.port}"
+        archive_once(url, "store", home)
+        assert 0 < meter.largest < 10_000_000 or has_larger_job(server, meter.largest)
+        server.call("CONFIG", "SET", "maxmemory-policy", POLICIES[seed % 2])
+        with writing(server) as refusals:
+            digest, meter.largest = server.call("DEBUG", "DIGEST"), 0
+            leave_free(server, free)
+
+            def harm():
+                return int(server.info("stats")["evicted_keys"]), refusals, meter.largest > free / 2
+
+            for words in command_lines():
+                done = sturdis(*words, "--target", url, "--json")
+                error = json.loads(done.stdout.splitlines()[-1] if done.stdout else "{}")
+                code = (
+                    error.get("error")
+                    and isinstance(error["error"], dict)
+                    and error["error"]["code"]
+                )
+                assert harm() == (0, [], False), words
+                assert not re.match("usage|internal", code or ""), done.stdout
+            with contextlib.suppress(RefusedError):
+                archive_once(url, "another", home)
+            assert harm() == (0, [], False)
+            assert isinstance(digest, bytes)
+            assert server.call("DEBUG", "DIGEST") == digest
+
+
+def has_larger_job(server, size):
+    """Return whether a reply of that size can be a single job, which cannot be read in parts."""
+    jobs = [key for key in server.call("KEYS", "bull:*") if key[-1:].isalnum()]
+    replies = server.call_all([("HEXISTS", key, "timestamp") for key in jobs])
+    usage = [
+        ("MEMORY", "USAGE", key, "SAMPLES", 0)
+        for key, is_job in zip(jobs, replies, strict=True)
+        if is_job == 1
+    ]
+    return max(server.call_all(usage)) >= size

@@ -1,0 +1,117 @@
+"""What an application writes never becomes a command, and only names and ids leave the machine.
+
+Real incidents get a marker in each field, and every output is searched for it.
+"""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from sturdis.pasteable import commands_last
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.examining import SETTINGS
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import hook
+
+pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
+
+COMMAND = "; npm x; touch MARK"
+PRIVATE = f"PRIVATE{COMMAND}"
+
+MARK = """
+local command, private = ARGV[1], ARGV[2]
+local function marked(name, value)
+  if name == "name" or name == "pb" then return value .. command end
+  if name == "failedReason" and value:find("^Missing process") then return value .. command end
+  if name == "failedReason" and value:find("^job stalled") then return value .. private end
+  if name == "failedReason" then return private end
+  if name == "returnvalue" or name == "data" then return cjson.encode({error = private}) end
+  if name == "stacktrace" or name == "progress" then return cjson.encode({private}) end
+  if name == "opts" then return (value:gsub('^{"', '{"note":"' .. private .. '","')) end
+  return value
+end
+local function mark(fields)
+  for index = 1, #fields, 2 do fields[index + 1] = marked(fields[index], fields[index + 1]) end
+  return unpack(fields)
+end
+for _, key in ipairs(redis.call("KEYS", "*")) do
+  local kind = redis.call("TYPE", key).ok
+  if kind == "hash" then
+    redis.call("HSET", key, mark(redis.call("HGETALL", key)))
+    if redis.call("HEXISTS", key, "failedReason") == 1 then
+      redis.call("RPUSH", key .. ":logs", private)
+    end
+  elseif kind == "stream" then
+    local entries = redis.call("XRANGE", key, "-", "+")
+    redis.call("DEL", key)
+    for _, entry in ipairs(entries) do redis.call("XADD", key, entry[1], mark(entry[2])) end
+  end
+end
+"""
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as server:
+        command = [tiers.program("node"), SUPPORT / "incidents.mjs", str(server.port), COMMAND]
+        with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
+            try:
+                assert process.stdout.readline() == "ready\n"
+                assert server.call("EVAL", MARK, 0, COMMAND, PRIVATE) is None
+                yield f"redis://{LOOPBACK}:{server.port}"
+            finally:
+                process.kill()
+
+
+def exposed(advice):
+    """Return the lines of advice that have the marker's command outside of quotes."""
+    quoted = r"""(?<!\w)(?:'[^']*'|"(?:[^"\\]|\\.)*")"""
+    return [
+        line for line in commands_last(advice).split("\n") if "touch" in re.sub(quoted, "", line)
+    ]
+
+
+def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
+    findings = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
+    assert len({finding["id"] for finding in findings}) > 20
+    assert {"flows.stuck", "jobs.failing"} <= {
+        finding["id"] for finding in findings if "PRIVATE" in finding["seen"]
+    }
+    assert [line for finding in findings for line in exposed(finding["do"])] == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("queues", "check"),
+        ("queues", "show", f"failing{COMMAND}"),
+        ("queues", "repair", "--dry-run"),
+    ],
+)
+def test_no_marker_starts_a_line(url, words):
+    done = sturdis(*words, "--target", url)
+    assert "touch" in done.stdout + done.stderr
+    assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", done.stdout + done.stderr)
+
+
+def test_the_page_of_doctor_has_no_private_text(url, home):
+    sturdis("doctor", url, "--html", "page.html")
+    page = (home / "page.html").read_text()
+    assert "flows.stuck" in page
+    assert "PRIVATE" not in page
+    assert not re.findall(r"<(?:code|pre)[^>]*>(?:touch|npm x)", page)
+
+
+def test_watch_neither_sends_nor_stores_private_text(url, home):
+    with hook() as receiver:
+        words = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)
+        printed = [sturdis(*words).stdout for _round in range(2)]
+    notices = [notice for body in receiver.bodies for notice in json.loads(body)["notices"]]
+    assert {"flows.stuck", "jobs.failing"} <= {notice["id"] for notice in notices}
+    stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]
+    assert not [text for text in (*printed, *receiver.bodies, *stored) if "PRIVATE" in text]
+    assert [line for notice in notices for line in exposed(notice["do"])] == []
