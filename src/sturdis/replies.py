@@ -69,6 +69,12 @@ def strings(reply: Reply) -> tuple[bytes, ...]:
     return tuple(item for item in items if isinstance(item, bytes))
 
 
+def mapping(reply: Reply) -> dict[bytes, bytes]:
+    """Return the names and values that alternate in an array, as in a reply to HGETALL."""
+    words = strings(reply)
+    return dict(zip(words[::2], words[1::2], strict=True))
+
+
 def texts(reply: Reply) -> tuple[str, ...]:
     """Return the strings in an array as text; empty: the reply is not an array."""
     return tuple(map(text, strings(reply)))

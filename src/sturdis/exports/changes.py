@@ -41,6 +41,7 @@ from sturdis.queues.export_jobs import LISTS, JobExporter, Tally
 from sturdis.redis import events, queues
 from sturdis.redis.client import ask
 from sturdis.redis.masters import Masters
+from sturdis.redis.schedulers import due_times
 
 KEYS_A_STEP = 5_000
 """Keys that one SCAN examines. Other clients wait about as long as for a batch of jobs."""
@@ -297,7 +298,7 @@ class _ChangeExporter(JobExporter):
         if queue not in self._known:
             return names
         is_scheduler = role is Role.SCHEDULER
-        due = export_run.due_times(self.link, queue, names) if is_scheduler else {}
+        due = due_times(self.link, queue, names) if is_scheduler else {}
         uncopied = []
         for name in names:
             offset = self._earlier.offset(queue, "scheduler" if is_scheduler else "key", name)

@@ -10,7 +10,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.redis import budget
 from sturdis.redis.client import Link, ask
-from sturdis.replies import Reply, strings
+from sturdis.replies import Reply, mapping, strings
 
 BY_NAME = {state.name: state for state in STATES}
 """Job states by their user-facing names."""
@@ -96,8 +96,7 @@ def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
 
 def scores(reply: Reply) -> dict[bytes, bytes]:
     """Parse a WITHSCORES reply into a map from job id to score."""
-    entries = strings(reply)
-    return dict(zip(entries[::2], entries[1::2], strict=True))
+    return mapping(reply)
 
 
 def finished_on(score: bytes) -> bytes:

@@ -21,6 +21,7 @@ from sturdis.queues.export_jobs import JobExporter, Tally
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
+from sturdis.redis.schedulers import due_times
 from sturdis.replies import Reply
 from sturdis.units import counted
 
@@ -167,17 +168,6 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
         exporter.tally.schedulers += len(lines)
         if not names:
             return
-
-
-def due_times(link: Link, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
-    """Return when the next job of each of these schedulers is due, Unix time in ms."""
-    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *names)])
-    pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
-    return {
-        name: int(float(score))
-        for name, score in pairs
-        if isinstance(score, bytes) and not score.endswith(b"inf")
-    }
 
 
 def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence[bytes]) -> None:

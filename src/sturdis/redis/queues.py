@@ -27,7 +27,7 @@ from sturdis.redis.client import (
     steps,
 )
 from sturdis.redis.fallbacks import key_sizes
-from sturdis.replies import CLIENT_NAME, Command, Reply, count, number, parts, text
+from sturdis.replies import CLIENT_NAME, Command, Reply, count, number, parts, strings, text
 
 LOOKED_AT = 500
 """Number of queues that are read in one batch, between checks of the time limit."""
@@ -118,7 +118,7 @@ def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]
 
 def _named_at_once(link: Connection, db: int | None) -> Iterator[set[Queue]]:
     (keys,) = ask(link, [("KEYS", queues.PATTERN)])
-    named = (queues.named_by(key, db) for key in _ids(keys))
+    named = (queues.named_by(key, db) for key in strings(keys))
     yield {queue for queue in named if queue is not None}
 
 
@@ -240,22 +240,17 @@ def _with_jobs(
     ids = [
         (name, job)
         for name, entries in zip(names, firsts, strict=True)
-        for job in (*chain(*map(_ids, entries)), *islice(jobs.get(name, ()), MOST_TRIED))
+        for job in (*chain(*map(strings, entries)), *islice(jobs.get(name, ()), MOST_TRIED))
     ]
     hashes = ask(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
     pairs = zip(ids, hashes, strict=True)
-    return {name for (name, _job), fields in pairs if len(_ids(fields)) == len(JOB_FIELDS)}
+    return {name for (name, _job), fields in pairs if len(strings(fields)) == len(JOB_FIELDS)}
 
 
 def _reading(name: Queue, last: int) -> list[Command]:
     """Return the commands that read the entries of each state up to an index."""
     reads = {"LLEN": "LRANGE", "ZCARD": "ZRANGE"}
     return [(reads[state.count], name.key(state.part), 0, last) for state in STATES]
-
-
-def _ids(reply: Reply) -> tuple[bytes, ...]:
-    items = reply if isinstance(reply, tuple) else ()
-    return tuple(item for item in items if isinstance(item, bytes))
 
 
 class WorkerConnection(NamedTuple):
@@ -338,7 +333,7 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     job_ids = []
     replies = ask_each(link, (_reading(name, last=-1) for name in names))
     for name, entries in zip(names, replies, strict=True):
-        states = {state.part: _ids(ids) for state, ids in zip(STATES, entries, strict=True)}
+        states = {state.part: strings(ids) for state, ids in zip(STATES, entries, strict=True)}
         with_hash = hashes[name.base_bytes]
         # The scan misses ids with a colon, such as those of a scheduler's jobs.
         unmatched = sorted(set().union(*states.values()) - with_hash)

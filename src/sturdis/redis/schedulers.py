@@ -12,7 +12,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.schedulers import ScheduledJob, Scheduler, judge
 from sturdis.redis import events
 from sturdis.redis.client import Connection, RefusedError, ask, ask_each
-from sturdis.replies import Command, Reply, count, strings, text
+from sturdis.replies import Command, Reply, count, mapping, strings, text
 
 GRACE_MS = 10_000
 """Milliseconds past its due time before a scheduler can count as dead."""
@@ -53,11 +53,6 @@ class Runs:
         return None  # the job of a repeatable may have an id that cannot be derived
 
 
-def _mapping(reply: Reply) -> dict[bytes, bytes]:
-    values = strings(reply)
-    return dict(zip(values[::2], values[1::2], strict=True))
-
-
 def read(
     link: Connection, queue: Queue, members: Sequence[bytes], runs: Runs | None = None
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
@@ -66,7 +61,7 @@ def read(
     Raises:
         RefusedError: The user may not read them.
     """
-    if not (before := _due_times(link, queue, members)):
+    if not (before := due_times(link, queue, members)):
         return
     runs = runs or Runs(link, queue)
     (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
@@ -76,12 +71,12 @@ def read(
     replies = ask_each(
         link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
     )
-    after = _due_times(link, queue, members)
+    after = due_times(link, queue, members)
     for (member, due), template, ids, fields in zip(
         before.items(), stored, candidates, replies, strict=True
     ):
         if after.get(member) == due:
-            scheduler = Scheduler.of(member, due, _mapping(template), release)
+            scheduler = Scheduler.of(member, due, mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
             if job and job.is_finished and _is_pending(link, queue, job.id):
                 job = job.added_again()
@@ -115,14 +110,15 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
     return ScheduledJob(job, bool(finished), bool(started), runs_at, options or b"", data or b"")
 
 
-def _due_times(link: Connection, queue: Queue, members: Sequence[bytes]) -> Mapping[bytes, int]:
-    if not members:
+def due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
+    """Return when the next job of each of these schedulers is due, Unix time in ms."""
+    if not names:
         return {}
-    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *members)])
-    pairs = zip(members, scores if isinstance(scores, tuple) else (), strict=False)
+    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *names)])
+    pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
     return {
-        member: int(float(score))
-        for member, score in pairs
+        name: int(float(score))
+        for name, score in pairs
         if isinstance(score, bytes) and not score.endswith(b"inf")
     }
 

@@ -12,8 +12,8 @@ from sturdis.bullmq.queues import DELAY_UNIT, Queue
 from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.exports.journal.segments import Change, Scheduler
 from sturdis.jobs import reader
-from sturdis.queues.export_run import due_times
 from sturdis.redis.client import Link, ask
+from sturdis.redis.schedulers import due_times
 from sturdis.replies import count, strings
 
 
@@ -108,7 +108,7 @@ def schedulers_of(link: Link, queue: Queue, changes: Sequence[Change]) -> list[S
     for change in changes:
         if change.fields and change.id.startswith("repeat:"):
             names.add(_scheduler_name(change.id, change.fields))
-    due = due_times(link, queue, [*names]) if names else {}
+    due = due_times(link, queue, [*names])
     templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + name)) for name in due])
     return [
         Scheduler(to_text(name), str(due[name]), reader.to_fields(template))

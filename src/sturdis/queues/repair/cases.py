@@ -18,7 +18,7 @@ from sturdis.local import clock
 from sturdis.queues.check.index import Finding
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask, ask_each
-from sturdis.replies import Reply, strings, text
+from sturdis.replies import Reply, mapping, text
 
 CHILDREN_AT_ONCE = 50
 
@@ -192,7 +192,7 @@ def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) ->
     for finding in found:
         ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]
         keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + finding.name, *ids))
-        stored, *jobs = map(_mapping, ask(link, [("HGETALL", key) for key in keys]))
+        stored, *jobs = map(mapping, ask(link, [("HGETALL", key) for key in keys]))
         scheduler = schedulers.Scheduler.of(finding.name, int(finding.stamp), stored)
         template = schedulers.template_job(scheduler, stored, text(version).partition("bullmq:")[2])
         existing = ((job, fields) for job, fields in zip(ids, jobs, strict=True) if fields)
@@ -204,11 +204,6 @@ def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) ->
         if new_id and (fields := schedulers.next_job(model, new_id, now_ms)):
             details = [new_id, last_id, *chain(*fields.items())]
             yield Case(finding.name, finding.stamp, details, undo_details=[new_id])
-
-
-def _mapping(reply: Reply) -> dict[bytes, bytes]:
-    values = strings(reply)
-    return dict(zip(values[::2], values[1::2], strict=True))
 
 
 def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
