@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sturdis.cli.shared.findings import wrapped
 from sturdis.commands import PLAIN
 from sturdis.pasteable import as_text, commands_last, split_commands
 
@@ -86,3 +87,9 @@ def test_marked_text_neither_adds_nor_hides_a_command(name, error):
 @given(USERS_TEXT)
 def test_marked_text_with_a_second_command_is_one_word_of_a_shell(error):
     assert len(shlex.split(as_text(f"{error}; touch x"))) == 1
+
+
+@given(USERS_TEXT, st.integers(10, 80))
+def test_marked_text_is_not_wrapped(error, width):
+    marked = as_text(f"{error} rm -r x")
+    assert any(marked in line for line in wrapped(f"3 jobs failed: {marked}", width))

@@ -14,13 +14,15 @@ from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import SETTINGS
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, start_server
+from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import hook
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
 COMMAND = "; npm x; touch MARK"
 PRIVATE = f"PRIVATE{COMMAND}"
+
+SECONDS = 400
 
 MARK = """
 local command, private = ARGV[1], ARGV[2]
@@ -76,12 +78,15 @@ def exposed(advice):
 
 
 def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
-    findings = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
-    assert len({finding["id"] for finding in findings}) > 20
-    assert {"flows.stuck", "jobs.failing"} <= {
-        finding["id"] for finding in findings if "PRIVATE" in finding["seen"]
-    }
-    assert [line for finding in findings for line in exposed(finding["do"])] == []
+    ids, quoting = set(), set()
+
+    def has_seen_all():  # on a busy machine, doctor runs out of time for some queues
+        for finding in json.loads(sturdis("doctor", url, "--json").stdout)["findings"]:
+            assert exposed(finding["do"]) == []
+            (quoting if "PRIVATE" in finding["seen"] else ids).add(finding["id"])
+        return len(ids | quoting) > 20 and {"flows.stuck", "jobs.failing"} <= quoting
+
+    wait_until(has_seen_all, "the findings", seconds=SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -99,9 +104,12 @@ def test_no_marker_starts_a_line(url, words):
 
 
 def test_the_page_of_doctor_has_no_private_text(url, home):
-    sturdis("doctor", url, "--html", "page.html")
+    def has_flow():
+        sturdis("doctor", url, "--html", "page.html")
+        return "flows.stuck" in (home / "page.html").read_text()
+
+    wait_until(has_flow, "the stuck flow", seconds=SECONDS)
     page = (home / "page.html").read_text()
-    assert "flows.stuck" in page
     assert "PRIVATE" not in page
     assert not re.findall(r"<(?:code|pre)[^>]*>(?:touch|npm x)", page)
 
@@ -109,7 +117,15 @@ def test_the_page_of_doctor_has_no_private_text(url, home):
 def test_watch_neither_sends_nor_stores_private_text(url, home):
     with hook() as receiver:
         words = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)
-        printed = [sturdis(*words).stdout for _round in range(2)]
+        printed = []
+
+        def has_sent_both():
+            printed.append(sturdis(*words).stdout)
+            return all(
+                f'"{name}"' in "".join(receiver.bodies) for name in ("flows.stuck", "jobs.failing")
+            )
+
+        wait_until(has_sent_both, "the messages", seconds=SECONDS)
     notices = [notice for body in receiver.bodies for notice in json.loads(body)["notices"]]
     assert {"flows.stuck", "jobs.failing"} <= {notice["id"] for notice in notices}
     stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]

@@ -10,8 +10,9 @@ _WORDS = rf"""(?:{_QUOTED}|\\.|(?!   |[;,] |(?<![ ./])\. | again\b)[^'"\\\n])+""
 """Advice ends a command with a wide gap, or with punctuation; `.` and `..` are folders."""
 
 _TOOLS = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
+FILE_TOOLS = "cp|ln|mkdir|mv|nsenter|rm|test -e"
 
-_IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
+IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
 
 
 def as_text(line: str) -> str:
@@ -20,8 +21,8 @@ def as_text(line: str) -> str:
     It gets quotes if a shell or `split_commands` could act on it, or if it leaves a quote open,
     which would expose the next text.
     """
-    is_active = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS})(?: |$)", line)
-    if is_active or re.search(r"""(?<!\w)'|\"""", re.sub(_IN_QUOTES, " ", line)):
+    is_active = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS}|{FILE_TOOLS})(?: |$)", line)
+    if is_active or re.search(r"""(?<!\w)'|\"""", re.sub(IN_QUOTES, " ", line)):
         return '"' + re.sub(r'["\\$`]', r"\\\g<0>", line) + '"'
     return line
 
@@ -30,7 +31,7 @@ def split_commands(advice: str) -> Iterator[tuple[str, str]]:
     """Yield advice as pairs of prose and the command that follows it; the last has no command."""
     start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOLS}) "
     pattern = (
-        rf"{_IN_QUOTES}|`[^`\n]*`|"  # a quoted name is no command, whatever it says
+        rf"{IN_QUOTES}|`[^`\n]*`|"  # a quoted name is no command, whatever it says
         rf"(?P<command>(?:^|(?<=[,:;] )|(?<=then )){start}{_WORDS}|(?<= ){start}{_WORDS}(?=   ))"
     )
     position = 0

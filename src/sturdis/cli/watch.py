@@ -128,12 +128,10 @@ def command(
     A finding is told once it has held for two rounds, and again when it is over. Restarts,
     failovers, flushes and lost jobs are told at once. It only reads, and runs until it is stopped.
     """
-    from sturdis.spec.load import load_rules
     from sturdis.watch.run import Settings, Watcher
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
-    spec = named_spec(spec_file, environment)
-    typed = typed_spec(spec_file, environment)
+    spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
     target_request = partial(reach.anywhere, output, target, where, "watch", typed=typed)
     if silence is not None:
         return _silence(output, silence, [state] if state else _folders(target_request(), spec))
@@ -141,8 +139,7 @@ def command(
     accepted, deployment = _accepted(output, ignore, spec), deployment_of(spec, name, link, board)
     settings = Settings(every, urls, beat, state, archive, accepted, repeat, error_texts)
     settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
-    if spec is None and (error := load_rules()[1]):
-        settings = replace(settings, spec_error=f"{error.what}: {error.why}")
+    settings = replace(settings, spec_error="" if spec else _spec_error())
     if test:
         return _test(output, settings)
     watcher = Watcher(target_request(), spec, settings, output.warning)
@@ -157,6 +154,13 @@ def _check_options(every: float | None, modes: Sequence[bool], *, listens_once: 
         raise click.UsageError(
             "give only one of --test, --once and --silence, and no --listen with --once."
         )
+
+
+def _spec_error() -> str:
+    from sturdis.spec.load import load_rules
+
+    _rules, error = load_rules()
+    return f"{error.what}: {error.why}" if error else ""
 
 
 def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:

@@ -307,7 +307,7 @@ def _unevaluated_text(unevaluated: "Unevaluated") -> str:
     from sturdis.replies import text
 
     first = islice(unevaluated.reasons.items(), REASONS)
-    lines = (f"  job {printable(text(job))}: {printable(why)}" for job, why in first)
+    lines = (f"  job {printable(text(job))}: {shortened(escaped(why))}" for job, why in first)
     head = f"{len(unevaluated.reasons):,} jobs could not be evaluated, and are left out:"
     return "\n".join((head, *lines))
 

@@ -5,13 +5,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.options import Place, place_options, release_option
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
-from sturdis.units import printable
+from sturdis.units import printable, shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -95,7 +96,7 @@ def _require_whole(file: Path, saved: "Saved", repeat: str) -> None:
     readable = f"{saved.jobs.total():,} jobs of it can be read"
     do = f"{repeat} --skip-damaged    puts those back"
     if saved.damaged:
-        causes = [f"line {n}: {printable(saved.causes[n])}" for n in saved.damaged[:SHOWN]]
+        causes = [f"line {n}: {shortened(escaped(saved.causes[n]))}" for n in saved.damaged[:SHOWN]]
         what = f"{numbered_lines(saved.damaged)} of {file} cannot be read, so no job was put back"
         raise UsageError("usage", what, why="\n".join([*causes, readable]), do=do)
     if saved.gaps:

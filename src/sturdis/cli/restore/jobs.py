@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 
 from sturdis import units
 from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.changes import logged
 from sturdis.cli.queues.export import job_progress
 from sturdis.cli.shared import output as cli_output
@@ -203,7 +204,7 @@ def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
     if plan.renamed:
         yield f"renames  {_ids(plan.renamed)} whose ids other jobs have, to ID-TIMESTAMP"
     if damaged := plan.saved.damaged:
-        cause = units.printable(plan.saved.causes[damaged[0]])
+        cause = units.shortened(escaped(plan.saved.causes[damaged[0]]))
         yield f"skips    {numbered_lines(damaged)}, which cannot be read: {cause}"
     if present := plan.present + origin.skipped:
         yield f"skips    {counted(present, 'job')} that the server has, or that ran since"
@@ -264,7 +265,7 @@ def _warnings(result: Restored) -> Iterator[str]:
         )
     if went_on := len(result.parents_gone_on):
         yield f"restored children find no waiting parent: {went_on:,} already ran, or are gone"
-    yield from (units.printable(line) for line in result.not_undone[:SHOWN])
+    yield from (units.shortened(escaped(line)) for line in result.not_undone[:SHOWN])
     if more := result.not_undone[SHOWN:]:
         yield f"{len(more):,} more fixes could not be undone; --json lists all"
 

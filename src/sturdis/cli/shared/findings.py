@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sturdis.cli.shared.output import columns, paint
 from sturdis.invocation import sturdis
-from sturdis.pasteable import commands_last
+from sturdis.pasteable import FILE_TOOLS, IN_QUOTES, commands_last
 
 COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
@@ -88,12 +88,13 @@ def _below(label: str, text: str, width: int) -> Sequence[str]:
 
 
 _WORD = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
-_PROGRAM = f"{re.escape(sturdis())}|kubectl|sturdis|cp|ln|mkdir|mv|nsenter|rm|test -e"
+_PROGRAM = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOLS}"
 _END = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
 _UNBROKEN = re.compile(
-    rf"(?P<gap> *)(?P<word>`[^`]+`\S*|[`(]?(?:{_PROGRAM})(?: {_WORD})+?(?={_END})\S*|\S+)"
+    rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{IN_QUOTES}\S*"
+    rf"|[`(]?(?:{_PROGRAM})(?: {_WORD})+?(?={_END})\S*|\S+)"
 )
-"""Matches a unit that must not be wrapped: a word, text in backticks, or a whole command."""
+"""Matches a unit that must not be wrapped: a word, quoted text, or a whole command."""
 
 
 def wrapped(line: str, width: int, indent: str = "") -> list[str]:
