@@ -33,8 +33,9 @@ def explain(  # noqa: PLR0911  one for each reason
         return _paused(queue, activity, commands) if queue.stands_still else None
     connected, still = activity.workers_of(queue.queue), queue.standstill
     runs = bool(connected) or still.checked is not None
+    evicts = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # and refuses nothing
     # At maxmemory a new worker can neither fetch nor set `stalled-check`; only its name shows it.
-    if (runs or queue.queue in activity.only_named) and memory.is_full(activity):
+    if (runs or queue.queue in activity.only_named) and memory.is_full(activity) and not evicts:
         return _refused(queue, activity)
     limit = _rate_limit(queue)
     if limit is not None and runs and queue.history and queue.history.limits.is_reached:
