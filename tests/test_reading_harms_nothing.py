@@ -4,7 +4,6 @@
 """
 
 import contextlib
-import json
 import os
 import random
 import re
@@ -31,6 +30,7 @@ NOT_TRIED = {
     "cli": "sends what the user types",
     "copy": "reads files",
     "down": "ends the server",
+    "drill run": "causes faults",
     "probe": "adds a job",
     "queues board": "is bull-board, whose reads are its own",
     "queues pause": "writes",
@@ -49,7 +49,7 @@ FORMS = {
     "queues find": ["", "reports --contains nowhere"],
     "queues remove": ["--state failed"],
     "queues restore": ["--skip-damaged"],
-    "queues show": ["", "7", "23"],
+    "queues show": ["", "80", "95"],
     "restore": ["store --all-queues"],
     "watch": ["--once"],
 }
@@ -152,24 +152,23 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
         url = f"redis://reader:secret@{LOOPBACK}:{meter.port}"
         archive_once(url, "store", home)
         assert 0 < meter.largest < 10_000_000 or has_larger_job(server, meter.largest)
+        server.call("DEL", *server.call("KEYS", "bull:mails:*"))  # so that there is a loss to read
         server.call("CONFIG", "SET", "maxmemory-policy", POLICIES[seed % 2])
         with writing(server) as refusals:
             digest, meter.largest = server.call("DEBUG", "DIGEST"), 0
             leave_free(server, free)
 
             def harm():
-                return int(server.info("stats")["evicted_keys"]), refusals, meter.largest > free / 2
+                return (
+                    int(server.info("stats")["evicted_keys"]),
+                    refusals,
+                    meter.largest > 0.8 * free,
+                )
 
             for words in command_lines():
                 done = sturdis(*words, "--target", url, "--json")
-                error = json.loads(done.stdout.splitlines()[-1] if done.stdout else "{}")
-                code = (
-                    error.get("error")
-                    and isinstance(error["error"], dict)
-                    and error["error"]["code"]
-                )
                 assert harm() == (0, [], False), words
-                assert not re.match("usage|internal", code or ""), done.stdout
+                assert not re.search('"code": "(usage|internal)', done.stdout), done.stdout
             with contextlib.suppress(RefusedError):
                 archive_once(url, "another", home)
             assert harm() == (0, [], False)

@@ -40,7 +40,7 @@ def json_lines(path):
 
 def _add(url, package, queue, *steps):
     subprocess.run(
-        ["node", SUPPORT / "naming.mjs", str(urlsplit(url).port), package],
+        [shutil.which("node"), SUPPORT / "naming.mjs", str(urlsplit(url).port), package],
         input=json.dumps([{"queue": queue, "steps": steps}]) + "\n",
         stdout=subprocess.DEVNULL, text=True, check=True,
     )  # fmt: skip

@@ -79,7 +79,7 @@ def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
     targets.cross(Site([str(named)], homes, environ, tmp_path), verb, kind)
     asked = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
     # `verify` in other tests asks every server of this machine which files it writes.
-    assert asked <= {"auth", "config|get", "config|resetstat", "dbsize", "info", "ping"}
+    assert asked <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
 
 
 def test_the_table_has_every_verb_that_takes_a_target():

@@ -1,6 +1,7 @@
 """Reads within the budget give what an unbounded read gives, or say what they left out."""
 
 import json
+import os
 import random
 
 import pytest
@@ -19,8 +20,9 @@ from sturdis.redis.client import Link, NoRoomError
 from sturdis.redis.masters import Masters
 from tests import matrix
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, leave_free, start_server
+from tests.support.servers import LOOPBACK, leave_free, start_server, wait_until
 from tests.support.watching import waiting
+from tests.targets import Site
 
 QUEUE, OTHER = Queue("bull", "reports"), Queue("bull", "mails")
 LARGE = "x" * 3_000_000
@@ -40,11 +42,11 @@ def test_batches_keep_the_order_and_the_limit(sizes, limit):
     st.integers(room.FULL_BYTES, 1 << 36),
     st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
 )
-def test_a_reply_fits_twice_into_the_free_memory(used, free, policy):
+def test_a_reply_fits_into_the_free_memory(used, free, policy):
     limits = room.room_of(
         {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
     )
-    assert limits.batch <= limits.item < free / 2
+    assert 2 * limits.batch <= limits.item < free
     assert limits.batch < 10_000_000
 
 
@@ -168,6 +170,33 @@ def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp
 
 def test_a_server_that_refuses_writes_is_exported_whole(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
-    leave_free(server, -100_000)
+    leave_free(server, 2 << 20)
+    assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
     status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
     assert (status, exported["jobs"]) == (0, 6)
+
+
+def test_a_large_scheduler_hides_no_other_job(server):
+    server.call("ZADD", QUEUE.key("repeat"), 1 << 42, "nightly")
+    server.call("HSET", QUEUE.key("repeat:nightly"), "name", "a", "every", 1000, "data", LARGE)
+    leave_free(server, 2 << 20)
+    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    assert (status, exported["jobs"]) == (3, 6)
+    assert answer(server, "queues", "check")[0] == 3
+
+
+def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
+    site = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+    words = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
+
+    def problems():
+        return str(answer(server, "archive", "status", "store")[1]["problems"])
+
+    with site.started(*words) as notices:
+        assert any(notice["event"] == "archive-exported" for notice in notices)
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, 2 << 20)
+    with site.started(*words):
+        wait_until(lambda: "bull:reports:2 was not read" in problems(), "a failing status")
+        leave_free(server, 20 << 20)
+        wait_until(lambda: problems() == "[]", "a passing status")

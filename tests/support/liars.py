@@ -1,4 +1,4 @@
-"""Servers that lie, or never end: each answers PING, and what else is asked as it likes."""
+"""Servers that lie, or never end: each answers the handshake, and all else as it likes."""
 
 import contextlib
 import socket
@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 Answer = Callable[[socket.socket], None]
-"""Answers one command that is not PING."""
+"""Answers one command that is not PING or HELLO."""
 
 LINE = b"x" * (1 << 16)
 
@@ -42,7 +42,7 @@ class _Liar(socketserver.StreamRequestHandler):
         with contextlib.suppress(OSError, ValueError):
             while head := self.rfile.readline():
                 words = [self._word() for _ in range(int(head[1:]))]
-                if words[0].upper() == b"PING":
+                if words[0].upper() in (b"PING", b"HELLO"):
                     self.connection.sendall(b"+PONG\r\n")
                 else:
                     self.server.answer(self.connection)

@@ -9,15 +9,15 @@ from sturdis.jobs.waiting import BLOCK_MS
 
 DAY_MS = 86_400_000
 
-OF_EACH_MASTER = 12
+OF_EACH_MASTER = 14
 """Commands per master and export: connect, check the server, scan for new queues."""
 
-OF_IDLE_QUEUE, OF_BUSY_QUEUE = 6, 70
+OF_IDLE_QUEUE, OF_BUSY_QUEUE = 7, 75
 """Commands per export for an unchanged queue, and for a changed one without its jobs."""
 
 OF_CHANGED_JOB = 3
 
-OF_NEW_JOB = 1
+OF_NEW_JOB = 2
 """Commands that the journal sends per new job, unless the job finishes before it is read."""
 
 OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
@@ -62,5 +62,6 @@ def _of_journal(record: Record) -> Cost:
     pace, day = BILLED if record.journal_ms > USUAL.window_ms else USUAL, DAY_MS / 1000
     polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
-    busy = OF_READ * record.masters * day / pace.read_seconds + OF_LOOK * polls + OF_COUNT * counts
+    of_read = OF_READ * record.masters + len(record.queues)  # each busy stream is measured
+    busy = of_read * day / pace.read_seconds + OF_LOOK * polls + OF_COUNT * counts
     return Cost(round(polls + record.masters * DAY_MS / BLOCK_MS), round(busy))

@@ -193,9 +193,11 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
 def _advised_problems(
     store: Store, held: Sequence[Loss], proof: Proof | None, exporter: ArchiverRecord, hints: Advice
 ) -> Iterator[str]:
-    """Yield the major losses and the problems of test restores, with what to type."""
+    """Yield the major losses and the problems of the exporter, with what to type."""
     for loss in (loss for loss in held if loss.is_major):
         yield describe_loss(loss, store, hints.target, hints.options)
+    if exporter.unread:
+        yield f"not all jobs are backed up, since {exporter.unread}; raise maxmemory"
     if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
         yield f"{unproven}; `{hints.archive('prove')}` tries it now"
     if proof is not None and proof.differences:

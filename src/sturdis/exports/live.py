@@ -86,10 +86,18 @@ class Paired(Struct, frozen=True):
 
 
 def pair_with(
-    masters: Masters, sentinels: Sentinels | None, newest: Record, chosen: Sequence[Queue] = ()
+    masters: Masters,
+    sentinels: Sentinels | None,
+    newest: Record,
+    chosen: Sequence[Queue] = (),
+    known_run_ids: Sequence[str] = (),
 ) -> Paired:
     """Pair a server with the `chosen` queues of a store; by default, its newest export's."""
-    names = {*_addresses(masters), *_sentinel_names(sentinels), *run_ids(masters)}
+    names = {
+        *_addresses(masters),
+        *_sentinel_names(sentinels),
+        *(known_run_ids or run_ids(masters)),
+    }
     server = Server(frozenset(names), masters.entry.address.named_db)
     databases = {queue.db or 0 for queue in chosen or newest.queue_names}
     return Paired(masters, pair(newest.server, databases, server))

@@ -124,7 +124,7 @@ class Exporter:
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._lease = Lease(store, warn=notify)
-        """Used only to publish test restores to `status`. Two exporters do not conflict."""
+        """Used only to publish problems to `status`. Two exporters do not conflict."""
 
     @property
     def _every(self) -> float:
@@ -159,7 +159,9 @@ class Exporter:
             except SturdisError as error:
                 if stop.is_set():  # the S3 client wraps what cancels an upload
                     return
-                if self._newest is None or error.code in FATAL:
+                if error.code == "target.no_room" and self._journal.has_export:
+                    self._lease.record_unread(error.what)  # the journal saves all other jobs
+                elif self._newest is None or error.code in FATAL:
                     raise
                 self._failing_since = self._failing_since or began
                 self._notify(notices.Interrupted(error.what, error.why))
@@ -249,6 +251,7 @@ class Exporter:
         policy = self._policy
         interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
         self._lease.claim()
+        self._lease.record_unread("")
         target = self._server.commands.address or self._server.name
         proofs, keep = (max(interval, self._every), policy.keep) if policy else (None, None)
         self._lease.promise("", self._every, proofs, keep, target)

@@ -4,7 +4,7 @@ A record is an export's metadata, and the journal logs job changes between two e
 were deleted since the previous export are stored too, grouped by cause ("accident").
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import asdict, replace
@@ -80,7 +80,7 @@ def take(
             with Masters(link) as masters:
                 sources, count = live.sources(server, masters), masters.count
                 counters = live.counters(masters)
-                paired = _pair(store, previous, server, masters, adopt=adopt)
+                paired = _pair(store, previous, server, masters, counters.run_ids, adopt=adopt)
                 began = _begin(store, listing, previous, journal)
                 known = _with_returns(store, listing, previous, paired, checkpoint)
             full_ms = base.begin(began, counters.run_ids)
@@ -184,12 +184,18 @@ def _with_returns(
 
 
 def _pair(
-    store: Store, previous: Record | None, server: Reached, masters: Masters, *, adopt: bool
+    store: Store,
+    previous: Record | None,
+    server: Reached,
+    masters: Masters,
+    run_ids: Sequence[str],
+    *,
+    adopt: bool,
 ) -> Paired:
     """Pair the store with the server. Without `adopt`, refuse another server or database."""
     if previous is None:
         return Paired(masters, Pairing(is_source=True, from_db=None, into_db=None))
-    paired = live.pair_with(masters, server.sentinels, previous)
+    paired = live.pair_with(masters, server.sentinels, previous, known_run_ids=run_ids)
     is_same = paired.pairing.is_source and previous.server.db == server.address.named_db
     if not (is_same or adopt):
         sources = live.sources(server, masters)

@@ -28,7 +28,7 @@ EVENTS_AT_ONCE = 10_000
 
 MIN_EVENTS_OF_QUEUE = 50
 
-MESSAGE_BYTES = 2 << 20
+MESSAGE_BYTES = 768 << 10
 """The allowance for unread messages of Bull. They hold return values and errors."""
 
 Gap = events.Break | Literal["unsubscribed"]

@@ -43,8 +43,6 @@ SCRIPTS: Mapping[Name, bytes] = {
     "restore_remnants": _script("jobs/restore/common", "jobs/restore/remnants"),
 }
 
-MAKE_ROOM = f"raise maxmemory, or see what `{sturdis()} queues memory` with the same target advises"
-
 REMEDIES = {
     "BOTH": f"`{sturdis()} queues resume` joins them; then pause the queue again",
     "BUSY": "wait until the script of another client has ended",
@@ -146,7 +144,8 @@ def allowed(link: Link, what: str) -> Iterator[None]:
             "target.no_room",
             str(error),
             why="a reply counts against maxmemory, so it could evict jobs or make writes fail",
-            do=MAKE_ROOM,
+            do=f"raise maxmemory. Or, if completed jobs need not be saved: `{sturdis()} queues "
+            "clean --no-export` with the same target",
         ) from error
     except RefusedError as error:
         why = str(error)

@@ -157,7 +157,7 @@ class Change:
 
     def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
         """Change the jobs of each state, and yield each step; errors as for `change`."""
-        budget.of(self.link).is_changing = True
+        budget.of(self.link).purpose = "change"
         for state, jobs in places.items():
             self._state = state
             if self._file and not self._is_recorded:

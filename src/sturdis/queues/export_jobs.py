@@ -22,6 +22,7 @@ from sturdis.jobs.lists import ListWalk, without_markers
 from sturdis.jobs.reader import BATCH, ReadJob, read_jobs, skipping_large
 from sturdis.jobs.releases import BULL
 from sturdis.queues.export_index import Index, Ranked
+from sturdis.redis import budget
 from sturdis.redis.client import KEYS_A_STEP, Link, ask, steps
 
 LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
@@ -67,6 +68,7 @@ class JobExporter:
     ) -> None:
         self.link, self.index, self.file, self.tally = link, index, file, tally
         self.majors, self._progress = majors, progress
+        budget.of(link).purpose = "save"
         self._owners = layout.Owners(majors)
         self._ahead: dict[Queue, str] = {}
         """For each queue, the id of the last list job written: the next job's predecessor."""

@@ -18,8 +18,8 @@ from sturdis.jobs.releases import BULL
 from sturdis.jobs.spill import spill
 from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.redis import queues
-from sturdis.redis.client import Link, ask
+from sturdis.redis import budget, queues
+from sturdis.redis.client import Link, ask, checked
 from sturdis.redis.masters import Masters
 from sturdis.redis.schedulers import due_times
 from sturdis.replies import Reply
@@ -153,16 +153,21 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
         exporter.write_after_children(
             queue, [job for candidates in ids.values() for job in candidates]
         )
-        templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + name)) for name in before])
+        reads = {name: ("HGETALL", queue.key(layout.SCHEDULED + name)) for name in before}
+        templates = budget.call_all(link, [*reads.values()])
         after = due_times(link, queue, names)
         names, lines = [], []
         for (name, due), template in zip(before.items(), templates, strict=True):
+            if template is budget.NO_ROOM and exporter.tally.unread is not None:
+                exporter.tally.unread.add(reads[name][1])
+                continue
             has_job = any(exporter.index.is_written(queue, job) for job in ids[name])
             if attempts_left and not (has_job and after.get(name) == due):
                 names.append(name)
                 continue
             exporter.tally.idle_schedulers += not has_job
-            values = {"id": to_text(name), "next": str(due), "fields": to_fields(template)}
+            fields = to_fields(checked(reads[name], template))
+            values = {"id": to_text(name), "next": str(due), "fields": fields}
             lines.append(SchedulerLine(kind="scheduler", **(common | values)))
         exporter.file.write(lines)
         exporter.tally.schedulers += len(lines)

@@ -11,13 +11,13 @@ from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from sturdis import replies as infos
-from sturdis.redis.room import LARGEST_ITEM, MAX_BYTES, MIN_BYTES, Room, batches, room_of
+from sturdis.redis.room import LARGEST_ITEM, MAX_BYTES, MIN_BYTES, Purpose, Room, batches, room_of
 from sturdis.replies import Command, ErrorReply, Reply, text
 
 NO_ROOM = ErrorReply("the server has too little free memory to send it")
 """Stands for the reply to a command that was not sent."""
 
-LONG_FIELDS = ("data", "failedReason", "opts", "progress", "returnvalue", "stacktrace")
+LONG_FIELDS = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b"stacktrace")
 """A job's fields that hold what the application wrote."""
 
 LONG_KEYS = (":logs", ":processed", ":failed")
@@ -36,7 +36,7 @@ _STREAM_RANGES = ("XRANGE", "XREVRANGE", "XREAD")
 _SCANS = ("HSCAN", "SSCAN", "ZSCAN")
 _NAMES = (*_ID_RANGES, *_STREAM_RANGES, *_SCANS, "CLIENT", "HGET", "HGETALL", "HMGET", "LINDEX")
 _SIZED: dict[object, str] = {word: name for name in _NAMES for word in (name, name.encode())}
-_LONG_FIELDS = frozenset((*LONG_FIELDS, *map(str.encode, LONG_FIELDS)))
+_LONG_FIELDS = frozenset((*LONG_FIELDS, *map(bytes.decode, LONG_FIELDS)))
 
 
 class Connection(Protocol):
@@ -56,8 +56,7 @@ class Budget:
     """Whether MEMORY USAGE may work. Some providers and users lack it."""
     script_commands: tuple[str, ...] = ("EVAL_RO", "EVAL")
     """Those that have not been refused. Redis 6 has only the second."""
-    is_changing: bool = False
-    """See `room_of`."""
+    purpose: Purpose = "look"
 
 
 _BUDGETS: WeakKeyDictionary[Connection, Budget] = WeakKeyDictionary()
@@ -74,11 +73,16 @@ def room(link: Connection) -> Room:
     for node in (link, *getattr(link, "other_nodes", ())):
         budget = of(node)
         if time.monotonic() - budget.read_at > FRESH_SECONDS:
-            (reply,) = node.call_all([("INFO", "memory")])
-            budget.memory = infos.parse(text(reply)) if isinstance(reply, bytes) else {}
-            budget.read_at = time.monotonic()
-        rooms.append(room_of(budget.memory, is_changing=of(link).is_changing))
+            budget.memory, budget.read_at = _info(node, "memory"), time.monotonic()
+            if room_of(budget.memory).item < LARGEST_ITEM:
+                budget.memory |= _info(node, "errorstats")
+        rooms.append(room_of(budget.memory, of(link).purpose))
     return min(rooms)
+
+
+def _info(link: Connection, section: str) -> dict[str, str]:
+    (reply,) = link.call_all([("INFO", section)])
+    return infos.parse(text(reply)) if isinstance(reply, bytes) else {}
 
 
 def page(link: Connection, wanted: int, entry_bytes: int = ENTRY_BYTES) -> int:
@@ -108,7 +112,7 @@ def sizes(link: Connection, commands: Sequence[Command]) -> list[float]:
     """Return the most bytes that the reply to each command can have; 0 if it is always short."""
     budget, probes = of(link), {}
     for index, command in enumerate(commands):
-        if name := _SIZED.get(command[0]):
+        if (name := _SIZED.get(command[0])) and command[1:]:
             probes[index] = _probes(name, command, has_usage=budget.has_usage)
     distinct = dict.fromkeys(probe for group in probes.values() for probe in group)
     sent = [probe for probe in distinct if budget.has_usage or probe[0] != "MEMORY"]
@@ -135,13 +139,22 @@ def _probes(name: str, command: Command, *, has_usage: bool) -> list[Command]:
     if name in ("HGET", "HMGET"):
         fields = [field for field in command[2:] if is_long_key or field in _LONG_FIELDS]
         return [("HSTRLEN", key, field) for field in fields]
-    if name == "XREAD":  # COUNT, its value, STREAMS, the keys, and an id for each
-        return [_usage(stream) for stream in command[4 : 2 + len(command) // 2]]
+    if name == "XREAD":
+        keys_and_ids = _after(command, "STREAMS")
+        return [*map(_usage, keys_and_ids[: len(keys_and_ids) // 2])]
     if name == "HGETALL" and not key_text.endswith(":meta"):
         return [_usage(key)] if has_usage else [("HSTRLEN", key, field) for field in LONG_FIELDS]
     if name in _STREAM_RANGES or (is_long_key and name in ("HSCAN", "LINDEX", "LRANGE")):
         return [_usage(key)]
     return []
+
+
+def _after(command: Command, option: str) -> Command:
+    return command[command.index(option) + 1 :] if option in command else ()
+
+
+def _count_option(command: Command, default: float) -> float:
+    return next(map(int, _after(command, "COUNT")), default)
 
 
 def _usage(key: str | bytes | int) -> Command:
@@ -165,7 +178,7 @@ def _bound(link: Connection, command: Command, measures: Sequence[Reply]) -> flo
                 return min(size, LARGEST_ITEM)
             break
     if name in _STREAM_RANGES:
-        entries = int(command[2] if name == "XREAD" else command[-1]) * len(measures)
+        entries = _count_option(command, math.inf) * len(measures)
         # A stream stores ids and the names of fields in a fraction of what a reply takes.
         size += min(4 * size, ENTRY_BYTES * entries)
         return min(size, LARGEST_ITEM * entries)
@@ -175,12 +188,11 @@ def _bound(link: Connection, command: Command, measures: Sequence[Reply]) -> flo
 def _allowance(link: Connection, command: Command) -> float:
     """Return the bytes of a reply without data of the application."""
     if command[:2] == ("CLIENT", "LIST") and room(link).batch < MAX_BYTES:
-        (reply,) = link.call_all([("INFO", "clients")])
-        return CLIENT_BYTES * infos.number(infos.parse(text(reply)), "connected_clients")
-    name, size = _SIZED[command[0]], 0
-    if name in _ID_RANGES and isinstance(command[2], int):
-        size = ENTRY_BYTES * abs(int(command[3]) - command[2])
+        return CLIENT_BYTES * infos.number(_info(link, "clients"), "connected_clients")
+    name, size = _SIZED[command[0]], 0.0
+    if name in _ID_RANGES and isinstance(command[2], int) and isinstance(command[3], int):
+        size = ENTRY_BYTES * abs(command[3] - command[2])
     elif name in _SCANS:
-        size = ENTRY_BYTES * int(command[-1])
+        size = ENTRY_BYTES * _count_option(command, 10)
     # The key may hold far fewer ids, so it is never left unread; `page` keeps long ranges short.
     return size if size <= MIN_BYTES else min(size, room(link).batch)

@@ -4,6 +4,7 @@ Every function raises `RefusedError` if the user may not read the stream, and `N
 the server has too little free memory to send its events.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Literal
@@ -14,6 +15,7 @@ from sturdis.bullmq.events import Event, just_after, just_before, order, parse
 from sturdis.bullmq.queues import Queue
 from sturdis.redis import budget, ranges
 from sturdis.redis.client import Connection, NoRoomError, ask, checked
+from sturdis.redis.room import MIN_BYTES
 from sturdis.replies import Command, Reply, count
 
 PAGE = 1_000
@@ -65,10 +67,14 @@ def take(events: Iterable[Event], number: int) -> list[Event]:
     taken, size = [], 0
     for event in islice(events, number):
         taken.append(event)
-        size += sum(map(len, event.fields.values()))
+        size += _size(event)
         if size > TAKEN_BYTES and len(taken) > 1:
             break
     return taken
+
+
+def _size(event: Event) -> int:
+    return sum(map(len, event.fields.values()))
 
 
 def last_id(link: Connection, queue: Queue, until: str = "+") -> str:
@@ -83,7 +89,8 @@ def extent(link: Connection, queue: Queue) -> Extent:
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
     oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
     reply = None
-    if not any(event.is_cut for event in (*oldest, *newest)):  # XINFO returns both, whole
+    size = sum(math.inf if event.is_cut else _size(event) for event in (*oldest, *newest))
+    if size <= MIN_BYTES or size <= budget.room(link).batch:  # XINFO returns both events
         (reply,) = link.call_all([("XINFO", "STREAM", key)])
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
         info, is_missing = {}, ask(link, [("EXISTS", key)]) == [0]

@@ -213,7 +213,7 @@ def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapsh
     return snapshot
 
 
-MAX_PAUSE_EVENTS = 20_000
+EVENTS_A_STEP, EVENT_STEPS = 500, 40
 """How many events are searched for the end of a pause: twice as many as BullMQ keeps by default."""
 
 
@@ -225,7 +225,9 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     pause = queues.pause_of(note)
     if pause is None or not (start := pause.first_event):
         return False
-    later = islice(events.read_range(link, queue, "XRANGE", start, "+"), MAX_PAUSE_EVENTS)
+    later = islice(
+        events.read_range(link, queue, "XRANGE", start, "+"), EVENTS_A_STEP * EVENT_STEPS
+    )
     try:
         return any(event.kind == "resumed" for event in later)
     except RefusedError:  # the note stays as it is

@@ -39,7 +39,8 @@ def first_page(link: Connection, command: Command) -> Page:
     name, key, first, last = command[:4]
     wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
     room, known = budget.room(link), budget.of(link)
-    limits = min(PAGE_BYTES, room.batch), int(min(LONGEST_REPLY, room.item))
+    # The script holds a second copy of what it returns.
+    limits = min(PAGE_BYTES, room.batch), int(min(LONGEST_REPLY, room.item / 2))
     for run in known.script_commands:
         match link.call_all([(run, SCRIPT, 1, key, name, first, last, wanted, *limits)])[0]:
             case ((), 1):

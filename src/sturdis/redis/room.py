@@ -6,9 +6,9 @@ keys, or refuse the application's writes.
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from sturdis.replies import counted_memory, number
+from sturdis.replies import counted_memory, errors, number
 
 MIN_BYTES = 16 << 10
 """The reply buffer that every connection gets anyway."""
@@ -16,14 +16,18 @@ MIN_BYTES = 16 << 10
 MAX_BYTES = 8 << 20
 """Upstash refuses a reply of 10 MB."""
 
-SHARE = 3
-"""A reply gets a third of the free memory: a script holds a second copy, and others write too."""
+BATCH_SHARE, ITEM_SHARE = 1 / 3, 3 / 4
+"""The shares of the free memory for a batch, and for an item that cannot be read in parts."""
 
 FULL_BYTES = 256 << 10
 """With less free memory, a server is full: a few new connections take as much."""
 
 LARGEST_ITEM = 32 << 20
 """The size that is assumed for an event or a log line that cannot be measured."""
+
+
+Purpose = Literal["look", "save", "change"]
+"""Why jobs are read. Saving them prevents a loss, and changing them is how memory is freed."""
 
 
 class Room(NamedTuple):
@@ -42,24 +46,22 @@ class Room(NamedTuple):
         return min(self.used, LARGEST_ITEM) <= self.item
 
 
-def room_of(memory: Mapping[str, str], *, is_changing: bool = False) -> Room:
-    """Return the limits, given the fields of INFO memory.
-
-    Args:
-        memory: The fields; empty if INFO is refused.
-        is_changing: Whether jobs are read in order to change them, which is how memory is freed.
-    """
+def room_of(memory: Mapping[str, str], purpose: Purpose = "look") -> Room:
+    """Return the limits, given the fields of INFO memory and errorstats; none if it is refused."""
     used = number(memory, "used_memory") or math.inf
     if not memory:
         return Room(math.inf, FULL_BYTES, used)
     if not (limit := number(memory, "maxmemory")):
         return Room(math.inf, MAX_BYTES, used)
     free, policy = limit - counted_memory(memory), memory.get("maxmemory_policy", "")
-    share = max(MIN_BYTES, free // SHARE)
-    # A full server that cannot evict jobs refuses writes anyway, and its jobs must be saved.
+    batch = min(MAX_BYTES, max(MIN_BYTES, int(free * BATCH_SHARE)))
+    # A server that cannot evict jobs refuses writes instead. Once it does, a job that is larger
+    # than the free memory could not be added either, and leaving it unread protects nothing.
     is_full = free < (FULL_BYTES if policy == "noeviction" else 0)
-    may_exceed = (is_full or is_changing) and not policy.startswith("allkeys")
-    return Room(math.inf if may_exceed else share, min(share, MAX_BYTES), used)
+    is_urgent = purpose == "change" or (purpose == "save" and errors(memory, "OOM") > 0)
+    if (is_full or is_urgent) and not policy.startswith("allkeys"):
+        return Room(math.inf, batch, used)
+    return Room(max(batch, free * ITEM_SHARE), batch, used)
 
 
 def batches(sizes: Sequence[float], limit: int) -> Iterator[slice]:

@@ -17,6 +17,9 @@ from sturdis.replies import Command, Reply, count, mapping, strings, text
 GRACE_MS = 10_000
 """Milliseconds past its due time before a scheduler can count as dead."""
 
+EVENTS = 500
+"""Events in a page."""
+
 ENDS = 1_000
 """Entries at each end of a list that are searched for a scheduler's job."""
 
@@ -27,8 +30,8 @@ _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data"
 class Runs:
     """Shows from a queue's latest events which scheduled jobs were fetched. Reads lazily."""
 
-    def __init__(self, link: Connection, queue: Queue, depth: int = 1_000) -> None:
-        self._link, self._queue, self._depth = link, queue, depth
+    def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
+        self._link, self._queue, self._depth = link, queue, pages * EVENTS
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:

@@ -53,6 +53,8 @@ class ArchiverRecord(Struct, frozen=True):
     proofs: Schedule | None = None
     target: str = ""
     """The address of a server that is exported, for advice; it has no password."""
+    unread: str = ""
+    """What the server had no room to send for the last export, which therefore failed."""
 
 
 def read(store: Store) -> ArchiverRecord | None:
@@ -192,6 +194,13 @@ class Lease:
                     last = segments.last_proof(self._store)
             proofs = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
             self._write(replace(self._record, proofs=proofs.failed(failure, last)))
+
+    def record_unread(self, unread: str) -> None:
+        """Record what an export could not read; empty once one has read all."""
+        with self._lock, suppress(SturdisError):
+            self.claim()
+            if self._record is not None:
+                self._write(replace(self._record, unread=unread))
 
     def _watch(self, stop: Event) -> None:
         while not stop.wait(POLL_SECONDS):

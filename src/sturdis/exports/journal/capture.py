@@ -12,6 +12,7 @@ from sturdis.bullmq.queues import DELAY_UNIT, Queue
 from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.exports.journal.segments import Change, Scheduler
 from sturdis.jobs import reader
+from sturdis.redis import budget
 from sturdis.redis.client import Link, ask
 from sturdis.redis.schedulers import due_times
 from sturdis.replies import count, strings
@@ -79,6 +80,7 @@ def with_contents(
     Raises:
         RefusedError: The user may not read them.
     """
+    budget.of(link).purpose = "save"
     positions: dict[bytes, list[int]] = defaultdict(list)
     for position, change in enumerate(changes):
         if _needs_content(change):

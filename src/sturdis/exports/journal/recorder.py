@@ -89,6 +89,8 @@ class Recorder:
         self.restore_seen = Event()
         """Triggers an export after a restore, before another accident erases the evidence."""
         self.uploader: Uploader | None = None
+        self.has_export = False
+        """Whether an export is stored, without which the journal restores nothing."""
         self.refusal = ""
         """Why the server refuses to show some or all queues' events; empty if it does not."""
         self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
@@ -115,6 +117,7 @@ class Recorder:
         Raises:
             ArchiveError: `archive.store`.
         """
+        self.has_export = previous is not None
         if self.uploader is None:
             names = segments.stored_since(self._store, previous.time_ms if previous else 0)
             if previous:
@@ -321,6 +324,8 @@ class Recorder:
         if self._failing_since is not None and not self.refusal:
             self._notify(notices.Recovered(time.monotonic() - self._failing_since))
         self._failing_since, self._is_new_process = None, False
+        if self._follower.unread and not self.refusal:
+            self.export_wanted.set()  # its record tells `status` that more can be lost
         self.refusal = next(iter(self._left_out.values()), "")
 
     def _record_all(

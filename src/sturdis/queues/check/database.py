@@ -21,7 +21,7 @@ from sturdis.queues.check import links as check_links
 from sturdis.queues.check.index import Finding, Index, Topic
 from sturdis.queues.check.keys import Census
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis.client import Link, ask, steps
+from sturdis.redis.client import Link, NoRoomError, ask, steps
 from sturdis.replies import count
 
 LAST_ROUND = 1
@@ -204,7 +204,10 @@ class DatabaseCheck:
                     checked.is_skipped = True
                     break  # half of its keys are elsewhere, so no reference can be followed
                 for names in self.index.suspects(queue, topic, previous_round):
-                    findings = self._findings(checked, topic, names, is_sample=is_sample)
+                    try:
+                        findings = [*self._findings(checked, topic, names, is_sample=is_sample)]
+                    except NoRoomError:
+                        findings, checked.is_covered = [], False
                     finding_count += self.index.record(round_, queue, topic, findings)
                     inspected += len(names)
                     progress(f"{'confirming' if round_ else 'inspecting'} suspects: {inspected:,}")

@@ -23,8 +23,8 @@ from sturdis.units import lasting, printable
 SAMPLED_SCHEDULERS = 1_000
 """Maximum number of schedulers read per queue when the check has a time limit."""
 
-MAX_EVENTS = 12_000
-"""Events to read: enough for the 10,000 that BullMQ keeps by default."""
+EVENT_PAGES = 24
+"""Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
 
 
 def inspect_parents(
@@ -154,7 +154,7 @@ def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     visited: set[bytes] = set()
-    runs = schedulers.Runs(checked.link, checked.queue, MAX_EVENTS)
+    runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
         if is_sample and len(visited) >= SAMPLED_SCHEDULERS:
             checked.is_covered = False

@@ -92,7 +92,7 @@ def repair(
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.link_of(queue)
-        budget.of(link).is_changing = True
+        budget.of(link).purpose = "change"
         outcomes.append(outcome := Outcome(step))
         if step.action == "delete":
             outcome.export = repair_abandoned.export_path(export.path, len(outcomes))
