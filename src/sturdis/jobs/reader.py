@@ -343,7 +343,7 @@ def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[li
         commands = [_page(kind, key, 0) for key in batch]
         replies = budget.call_all(link, commands, is_divisible=True)
         for key, command, first in zip(batch, commands, replies, strict=True):
-            if first is budget.NO_ROOM:
+            if first is budget.NO_ROOM and kind in ("list", "hash"):
                 pages = _large_log(link, key) if kind == "list" else _large_hash(link, key)
             else:
                 pages = _pages(link, kind, key, checked(command, first))

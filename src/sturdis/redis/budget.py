@@ -195,4 +195,4 @@ def _allowance(link: Connection, command: Command) -> float:
     elif name in _SCANS:
         size = ENTRY_BYTES * _count_option(command, 10)
     # The key may hold far fewer ids, so it is never left unread; `page` keeps long ranges short.
-    return size if size <= MIN_BYTES else min(size, room(link).batch)
+    return size if size <= MIN_BYTES else min(size, room(link).batch / 2)
