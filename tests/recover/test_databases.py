@@ -15,6 +15,9 @@ from tests.support.servers import LOOPBACK
 
 pytestmark = pytest.mark.tier("embedded")
 
+OTHER_NAME = "127.1"
+"""Of the loopback address. A minimal system cannot resolve `localhost`."""
+
 
 @pytest.fixture
 def stack():
@@ -57,7 +60,7 @@ def restore(site, url, *options):
 @pytest.mark.parametrize("kind", [Stream, Exports])
 @pytest.mark.parametrize(
     ("second", "flushed", "database", "host"),
-    [("mails", 0, "/0", LOOPBACK), ("bills", 1, "/1", "localhost"), ("mails", 1, "", "localhost")],
+    [("mails", 0, "/0", LOOPBACK), ("bills", 1, "/1", OTHER_NAME), ("mails", 1, "", "localhost")],
 )
 def test_flush_is_undone_only_in_its_database(
     *, kind, second, flushed, database, host, tmp_path, stack
@@ -115,7 +118,7 @@ def test_restores_onto_a_server_without_select(site, other, exported, expected):
 
 def test_exporter_accepts_another_host_name_but_no_other_scope(site):
     site.export()
-    export(site, site.url.replace(LOOPBACK, "localhost"))
+    export(site, site.url.replace(LOOPBACK, OTHER_NAME))
     with pytest.raises(ArchiveError, match="another server or database"):
         export(site, f"{site.url}/1")
     assert export(site, f"{site.url}/1", adopt=True).losses == ()
