@@ -60,7 +60,7 @@ def restore(site, url, *options):
 @pytest.mark.parametrize("kind", [Stream, Exports])
 @pytest.mark.parametrize(
     ("second", "flushed", "database", "host"),
-    [("mails", 0, "/0", LOOPBACK), ("bills", 1, "/1", OTHER_NAME), ("mails", 1, "", "localhost")],
+    [("mails", 0, "/0", LOOPBACK), ("bills", 1, "/1", OTHER_NAME), ("mails", 1, "", OTHER_NAME)],
 )
 def test_flush_is_undone_only_in_its_database(
     *, kind, second, flushed, database, host, tmp_path, stack
