@@ -2,19 +2,20 @@
 RUN := .venv/bin
 ARGS ?=
 TESTS ?=
-# Of the servers, in tests where they take turns (tests/turns.py); empty: both.
-TURN ?= 1
 # A group of tests, by default a file, runs in one process; tests/conftest.py orders the groups.
 PARALLEL := --dist loadgroup --no-loadscope-reorder
+LOCAL := --ignore=tests/cluster --ignore=tests/npm
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
-.PHONY: help up npm test-npm test check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up npm test-npm test test-all tiers check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
 	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
-	@echo "make test     run the tests; says at the end which tiers did not run and why"
-	@echo "make check    format check, ruff, mypy on the source, import-linter, then the tests"
+	@echo "make test     run the quick tests, and each command's main job (TESTS=path: only those)"
+	@echo "make test-all run the slow tests, too (THOROUGH=1: and the exhaustive ones)"
+	@echo "make tiers    say what this machine lacks for some tests, and how to get it"
+	@echo "make check    format check, ruff, mypy on the source, import-linter, then make test"
 	@echo "make lint     what make check does before the tests"
 	@echo "make format   format the code"
 	@echo "make docs     regenerate the reference pages from the code"
@@ -50,9 +51,15 @@ up: .venv/runtime.stamp
 	@$(RUN)/python -c '' 2>/dev/null || scripts/venv runtime
 	@exec $(RUN)/sturdis up $(ARGS)
 
-# Compiled code is kept: many tests start another Python.
-test: .venv/dev.stamp $(addsuffix /node_modules/.stamp,examples/bullmq examples/testing tests/bullmq)
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto --ignore=tests/cluster --ignore=tests/npm $(if $(TURN),--turn $(TURN)) $(TESTS) $(ARGS)
+# Compiled code is kept: many tests start another Python. In a new clone each test process would compile it all.
+.venv/compiled.stamp: .venv/dev.stamp
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --collect-only $(LOCAL) $(TESTS) > /dev/null 2>&1; touch $@
+
+test test-all: .venv/compiled.stamp $(addsuffix /node_modules/.stamp,examples/bullmq examples/testing tests/bullmq)
+	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto $(LOCAL) $(if $(filter test,$@),--quick) $(TESTS) $(ARGS)
+
+tiers: .venv/dev.stamp
+	@$(RUN)/python -m tests.tiers
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine
@@ -86,7 +93,7 @@ ifeq ($(ONLY)$(PART),)
 	@$(MAKE) --no-print-directory test-cluster PART=sentinels
 else
 	@STURDIS_TEST_CLUSTER=1 PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) $(or $($(PART)),-n 4) \
-	  -o cache_dir=.pytest_cache/cluster $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
+	  --figures -o cache_dir=.pytest_cache/cluster $(if $(findstring /,$(ONLY)),$(ONLY),tests/cluster $(if $(ONLY),-k "$(ONLY)")) $(ARGS)
 endif
 
 lint: .venv/dev.stamp

@@ -1,6 +1,6 @@
-"""A pytest plugin that accounts for every collected test, and says what a rerun may excuse.
+"""A pytest plugin that accounts for every collected test, so that CI runs each exactly once.
 
-docs/decisions/tests.md#reruns.
+For the cluster's tests it also says what a rerun may excuse: docs/decisions/tests.md#reruns.
 """
 
 from pathlib import Path
@@ -18,7 +18,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--note-failed", type=Path, help="write the failed tests' files here, if a rerun may follow"
     )
-    parser.addoption("--only-noted", type=Path, help="run only the files that are listed here")
     parser.addoption("--note-passed", type=Path, help="add the tests that passed in full here")
     parser.addoption("--without-passed", type=Path, help="leave out the tests that are listed here")
 
@@ -30,16 +29,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)  # the servers' turns are decided among all tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def keep(is_wanted):
-        config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
-        items[:] = filter(is_wanted, items)
-
-    if noted := config.getoption("only_noted"):
-        files = noted.read_text().splitlines()
-        keep(lambda item: file_of(item.nodeid) in files)
     if noted := config.getoption("without_passed"):
         passed = set(noted.read_text().splitlines())
-        keep(lambda item: name_of(item) not in passed)
+        config.hook.pytest_deselected(items=[item for item in items if name_of(item) in passed])
+        items[:] = [item for item in items if name_of(item) not in passed]
 
 
 def name_of(test: pytest.Item | pytest.TestReport) -> str:
@@ -83,7 +76,7 @@ class Account:
             self.ended.add(report.nodeid)
         if report.failed:
             self.failed.add(report.nodeid)
-        if not report.passed:
+        if not report.passed and not hasattr(report, "wasxfail"):
             self.passed.discard(name_of(report))
         elif report.when == "call":
             self.passed.add(name_of(report))
@@ -105,8 +98,8 @@ class Account:
         elif session.exitstatus == pytest.ExitCode.TESTS_FAILED and (
             note := session.config.getoption("note_failed")
         ):
-            note.write_text("".join(f"{file}\n" for file in files))
+            note.write_text(" ".join(files))
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         for reason in self.inexcusable:
-            terminalreporter.line(f"this run fails, and no rerun excuses it: {reason}", red=True)
+            terminalreporter.line(f"this run is incomplete: {reason}", red=True)

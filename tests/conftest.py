@@ -1,4 +1,4 @@
-"""Tiers, and where tests keep what a user keeps at home."""
+"""Processes, the order of tests, tiers, and where tests keep what a user keeps at home."""
 
 import contextlib
 import gc
@@ -6,17 +6,19 @@ import os
 import signal
 import tempfile
 import zlib
-from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import hypothesis
 import pytest
+import trustme
 
 from sturdis.__main__ import FEW_COLLECTIONS
-from tests import tiers, turns
+from tests import tiers
 from tests.cluster.machine.processes import THRIFTY_GO
 from tests.support import preloaded
+
+pytest_plugins = ["tests.selection", "tests.summary"]
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and nohup the end of its
 # terminal: so would all that they start.
@@ -27,15 +29,11 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 gc.disable()
 
 # How long an example takes says something of the machine; benchmarks are for that. The examples
-# are seeded, so that a rerun cannot excuse a counterexample.
+# are seeded, so that a commit which has passed once passes again.
 hypothesis.settings.register_profile("sturdis", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("sturdis")
 
-
-FOUND = "found"
-"""The property of a test's report that holds lines for the closing summary."""
-
-PROCESSES_A_CORE = 5
+PROCESSES_A_CORE = 3
 
 LONG = tuple(
     f"tests/{path}"
@@ -73,26 +71,11 @@ def pytest_configure(config: pytest.Config) -> None:
         ending.enter_context(preloaded.serving())
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--turn", type=int, choices=turns.TURNS, help="of the servers; default: both")
-
-
-def turn_of(config: pytest.Config) -> int | None:
-    """Return the servers' turn; None: both. Tests that are asked for by name wait for no turn."""
-    by_name = config.getoption("keyword") or any("::" in argument for argument in config.args)
-    return None if by_name else config.getoption("turn")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, since they share servers; begin with long files.
 
     The others are shuffled, always alike: some wait for servers while others compute.
     """
-    if turn := turn_of(config):
-        marked = {item.nodeid for item in items if item.get_closest_marker("in_turns")}
-        waiting = {*turns.waiting(turn, marked)}
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in waiting])
-        items[:] = [item for item in items if item.nodeid not in waiting]
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
@@ -143,50 +126,6 @@ def encodable(value: Any) -> Any:
     return value
 
 
-@pytest.fixture
-def tell(
-    request: pytest.FixtureRequest, record_property: Callable[[str, object], None]
-) -> Callable[[Iterable[str]], None]:
-    """Return a function that keeps lines for the closing summary, below the test's name.
-
-    A pass without its figures says little.
-    """
-
-    def keep(lines: Iterable[str]) -> None:
-        record_property(FOUND, "\n  ".join([request.node.name, *lines]))
-
-    return keep
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if "PYTEST_XDIST_WORKER" in os.environ:  # only the controller prints
-        return
-    ended = [
-        report
-        for reports in terminalreporter.stats.values()
-        for report in reports
-        if isinstance(report, pytest.TestReport) and report.when == "teardown"
-    ]
-    properties = [each for report in ended for each in report.user_properties]
-    if found := [text for name, text in properties if name == FOUND]:
-        terminalreporter.section("found")
-        for text in found:
-            terminalreporter.line(str(text))
-    terminalreporter.section("tiers")
-    for name in tiers.TIERS:
-        if reason := tiers.missing(name):
-            count = properties.count((tiers.LEFT_OUT, name))
-            terminalreporter.line(f"did not run  {name} ({count} left out): {reason}")
-    there = [name for name in tiers.TIERS if not tiers.missing(name)]
-    terminalreporter.line(f"there        {', '.join(there)}")
-    if ran := tiers.servers_that_ran(terminalreporter.stats.get("passed", [])):
-        terminalreporter.line(ran)
-    if turn := turn_of(terminalreporter.config):
-        terminalreporter.line(
-            f"did not run  the other half of the servers that take turns: make test TURN={3 - turn}"
-        )
-
-
 USERS_OWN = (
     "ARGS",
     "MAKEFLAGS",
@@ -203,6 +142,7 @@ USERS_OWN = (
     "STURDIS_SPEC",
     "STURDIS_TARGET",
     "TESTS",
+    "THOROUGH",
     "XDG_DATA_HOME",
     "XDG_STATE_HOME",
     "http_proxy",
@@ -214,6 +154,10 @@ def common_home(tmp_path_factory: pytest.TempPathFactory):
     """Keep what outlives one test away from the user's own home."""
     with environment_at(tmp_path_factory.mktemp("common-home")):
         os.environ.update(THRIFTY_GO)
+        # No test calls a public server, and each TLS client would parse all public authorities.
+        trusted = tmp_path_factory.mktemp("trusted")
+        trustme.CA().cert_pem.write_to_path(trusted / "ca.pem")
+        os.environ.update(SSL_CERT_FILE=str(trusted / "ca.pem"), SSL_CERT_DIR=str(trusted))
         yield
 
 

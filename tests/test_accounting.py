@@ -1,4 +1,4 @@
-"""CI's step for tests, as .ci/run has it, on small suites that go wrong in each way."""
+"""CI runs each test once, and gives a second try only to those of the cluster: on small suites."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from tests.tiers import ROOT
 
-STEADILY = ROOT / ".ci/steadily"
+CLUSTER_TESTS = (ROOT / ".ci/cluster-tests", "single")
 
 HELPERS = """
 import os, pathlib, pytest
@@ -23,24 +23,26 @@ def is_first_run():
 """
 
 
-def step(folder, option="", **files):
+def step(folder, command=CLUSTER_TESTS, **files):
     """Return the status of the step, its output, and the tests in the order that they ran."""
     for name, tests in files.items():
         (folder / f"test_{name}.py").write_text(HELPERS + tests)
     options = "-q --disable-plugin-autoload -p xdist -n 2 --dist loadfile --basetemp temp"
     (folder / "Makefile").write_text(
-        f"test:\n\t@{sys.executable} -m pytest {options} $(TESTS) $(ARGS)\n"
+        f"test test-cluster:\n\t@{sys.executable} -m pytest -p tests.accounting {options} "
+        "$(ONLY) $(ARGS)\n"
     )
     (folder / "ran").touch()
     done = subprocess.run(
-        [STEADILY, "make", "-s", "test", f"TESTS={option}"],
+        command,
         cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
     )  # fmt: skip
     return done.returncode, done.stdout, (folder / "ran").read_text().split()
 
 
-def test_flaky_failure_is_excused_by_rerunning_its_file(tmp_path):
+@pytest.mark.slow
+def test_failure_on_the_cluster_is_excused_by_rerunning_its_file(tmp_path):
     noisy = """
 def test_z(): note("z")
 def test_noisy(): note("noisy"); assert not is_first_run()
@@ -52,17 +54,20 @@ def test_a(): note("a")
     assert [name for name in ran if name != "other"] == ["z", "noisy", "a"] * 2
 
 
+@pytest.mark.slow
 def test_next_run_skips_only_fully_passed_files(tmp_path):
     tests = """
 def test_whole(): note("whole")
 def test_skipped(): note("skipped"); pytest.skip()
 """
     partly = 'def test_partly(record_property): note("partly"); record_property("left out", "node")'
-    assert step(tmp_path, "--note-passed=passed", it=tests, partly=partly)[0] == 0
-    status, _said, ran = step(tmp_path, "--without-passed=passed")
+    noting = ("make", "test", "ARGS=--note-passed=passed")
+    assert step(tmp_path, noting, it=tests, partly=partly)[0] == 0
+    status, _said, ran = step(tmp_path, ("make", "test", "ARGS=--without-passed=passed"))
     assert (status, sorted(ran[3:])) == (0, ["partly", "skipped"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tests", "reason"),
     [
@@ -90,6 +95,7 @@ def test_nothing_else_is_excused(tmp_path, tests, reason):
     assert reason in said
 
 
+@pytest.mark.slow
 def test_a_run_that_leaves_a_test_out_fails(tmp_path):
     (tmp_path / "conftest.py").write_text(
         "def pytest_runtest_protocol(item):\n    return item.name == 'test_b' or None\n"

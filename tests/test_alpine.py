@@ -60,6 +60,7 @@ def without_both(folder, *words):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_a_server_from_path_is_used(tmp_path):
     asked = (sys.executable, "-m", "sturdis", "cli", "INFO", "server")

@@ -9,6 +9,7 @@ import pytest
 pytestmark = pytest.mark.pure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "mark", "command", "install"),
     [

@@ -53,6 +53,7 @@ def url(tmp_path_factory) -> Iterator[str]:
 @pytest.mark.tier("node")
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("form", [(), ("--json",)], ids=["text", "json"])
+@pytest.mark.slow
 class TestJobsThatSaySturdisDoctor:
     def test_queues(self, url, form):
         assert_only_advice_is_typed(run("queues", url, *form))
@@ -106,6 +107,7 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
             watcher.terminate()
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_help_and_usage_errors_show_the_command_as_typed():
     assert run("--help").startswith(f"Usage: {IN_PROJECT} COMMAND")
@@ -116,6 +118,7 @@ def test_help_and_usage_errors_show_the_command_as_typed():
     assert json.loads(run("verify", "--nonsense", "--json"))["error"]["do"].startswith(IN_PROJECT)
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_completion_is_for_the_plain_name():
     assert run(_STURDIS_COMPLETE="zsh_source").startswith("#compdef sturdis\n")
@@ -154,6 +157,7 @@ environments:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("form", [(), ("--helm",), ("--as", "compose")], ids=" ".join)
 def test_rendered_files_do_not_depend_on_how_sturdis_was_started(form, tmp_path):

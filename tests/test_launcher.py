@@ -100,6 +100,7 @@ def advice(done):
     return re.search(r"(?m)^do: +(.*)", done.stderr)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_no_page_example_or_source_starts_a_download_of_sturdis():
     paths = {*documents.DOCUMENTS, *ROOT.glob("*.md")}
@@ -115,6 +116,7 @@ def test_no_page_example_or_source_starts_a_download_of_sturdis():
     assert offenders == []
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 def test_the_documented_commands_ask_no_registry_where_sturdis_is_missing(project):
     for page in ("README.md", "npm/README.md", "docs/install.md", "docs/watch.md"):
@@ -125,6 +127,7 @@ def test_the_documented_commands_ask_no_registry_where_sturdis_is_missing(projec
     assert "/sturdis" in project.registry.requests  # so the stand-in would have noticed
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize(
     ("folder", "line", "command"),
@@ -145,6 +148,7 @@ def test_advice_runs_as_printed_and_never_asks_a_registry(project, folder, line,
     assert project.registry.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("agent", ["npm/10.9.0", "pnpm/10.0.0", "yarn/4.5.0", "bun/1.2.0"])
 def test_no_package_manager_gets_advice_that_downloads(project, agent):
@@ -154,6 +158,7 @@ def test_no_package_manager_gets_advice_that_downloads(project, agent):
     assert not DOWNLOADING.search(printed)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("yarn")
 @pytest.mark.parametrize(
     ("start", "words", "dropped"),
@@ -177,6 +182,7 @@ def test_refuses_when_yarn_drops_options_and_prints_a_command_that_keeps_them(
     assert re.search(rf"started as .* {re.escape(' '.join(shlex.split(words)))}\n", retyped.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("yarn")
 @pytest.mark.parametrize(
     ("line", "words"),
@@ -193,6 +199,7 @@ def test_starts_when_yarn_drops_no_option_of_sturdis(project, line, words):
     assert f" with {words}\n" in project.run(line).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.tier("yarn")
 def test_the_refusal_repeats_no_password(project):
     project.install()
@@ -200,6 +207,7 @@ def test_the_refusal_repeats_no_password(project):
     assert advice(refused) == "yarn -s sturdis -- cli --target URL -- ping"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("start", ["npm exec sturdis up", "npm run redis"])
 def test_refuses_when_npm_drops_ephemeral(project, start):

@@ -57,6 +57,7 @@ def diagnosed(url):
     return {(finding["id"], finding["queue"]) for finding in result["findings"]}, result["unseen"]
 
 
+@pytest.mark.slow
 def test_doctor_and_watch_see_all_with_the_documented_rights(server):
     with_all_rights = diagnosed(url_with(server, "~*", "&*", "+@all"))
     url = url_with(server, *documented("`doctor` and `watch`"))
@@ -84,6 +85,7 @@ def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, wor
     assert lengths == (3, b"OK", 3), done.stderr
 
 
+@pytest.mark.slow
 def test_what_sturdis_was_refused_is_no_finding(server):
     url = url_with(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
     for words in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):

@@ -77,6 +77,7 @@ PIECES = (
 USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
 
 
+@pytest.mark.slow
 @settings(max_examples=1000)
 @given(USERS_TEXT, USERS_TEXT)
 def test_marked_text_neither_adds_nor_hides_a_command(name, error):

@@ -85,6 +85,7 @@ def assert_saves_first(do, export, restore, safe=None):
     assert lines.count(SAVE) == lines.count(BRING_BACK) == (MAY_EMPTY in do), do
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("key", ["", *providers.BY_KEY])
 def test_checks_and_findings_save_the_jobs_first(key):
@@ -151,6 +152,7 @@ def test_restore_precedes_client_restarts_after_a_flush(tmp_path):
     assert advice["workers.none"].startswith(RESTORE_FIRST)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_jobs_of_all_databases_outlive_a_plan_that_empties_the_server(tmp_path):
     environ = with_sturdis() | {providers.VARIABLE: "render"}

@@ -141,6 +141,7 @@ def seeds():
         yield pytest.param(seed, row, id=f"{seed}-{row}", marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "row"), [*seeds()])
 def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
     free = random.Random(seed).randrange(1_500_000, 4_500_000)  # noqa: S311

@@ -4,6 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
 import yaml
 
 ROOT = Path(__file__).parents[1]
@@ -17,6 +18,7 @@ def step(name: str) -> str:
     return run
 
 
+@pytest.mark.slow
 def test_release_build_is_reproducible(tmp_path):
     built: list[dict[str, bytes]] = []
     for name in ("one", "two"):

@@ -1,29 +1,31 @@
 """Servers take turns, and no case is lost by that."""
 
+from collections import Counter
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tests import matrix, turns
 
 CASES = st.text("abc-", max_size=6)
+ROWS = st.sampled_from(matrix.ROWS)
 
 
 def named(case, row):
     return f"test_it[{case}-{row}]"
 
 
-@given(st.dictionaries(CASES, st.sets(st.sampled_from(matrix.ROWS), min_size=1)))
-def test_each_case_runs_every_turn_and_each_test_at_least_once(servers):
-    names = [named(case, row) for case, rows in servers.items() for row in rows]
-    first, second = ({*turns.waiting(turn, names)} for turn in turns.TURNS)
-    assert not first & second
+@given(st.dictionaries(CASES, st.sets(ROWS, min_size=1)), st.sets(ROWS))
+def test_each_case_runs_once_and_on_an_installed_server_if_it_has_one(servers, installed):
+    can_run = {named(case, row): row in installed for case in servers for row in servers[case]}
+    waiting = turns.waiting(can_run)
     for case, rows in servers.items():
-        its = {named(case, row) for row in rows}
-        assert its - first
-        assert its - second
+        (chosen,) = (row for row in rows if named(case, row) not in waiting)
+        assert chosen in installed or not rows & installed
 
 
-@given(CASES, st.sampled_from(turns.TURNS))
-def test_each_turn_has_a_redis_and_a_valkey(case, turn):
-    products = {named(case, row): row.product for row in matrix.ROWS}
-    assert sorted(products[name] for name in turns.waiting(turn, products)) == ["redis", "valkey"]
+def test_servers_get_about_equal_shares():
+    rows = {named(case, row): row for case in range(400) for row in matrix.ROWS}
+    waiting = turns.waiting(dict.fromkeys(rows, True))
+    shares = Counter(row for name, row in rows.items() if name not in waiting)
+    assert all(shares[row] > 70 for row in matrix.ROWS)

@@ -77,6 +77,7 @@ def exposed(advice):
     ]
 
 
+@pytest.mark.slow
 def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
     ids, quoting = set(), set()
 
@@ -89,6 +90,7 @@ def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
     wait_until(has_seen_all, "the findings", seconds=SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -103,6 +105,7 @@ def test_no_marker_starts_a_line(url, words):
     assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", done.stdout + done.stderr)
 
 
+@pytest.mark.slow
 def test_the_page_of_doctor_has_no_private_text(url, home):
     def has_flow():
         sturdis("doctor", url, "--html", "page.html")
@@ -114,6 +117,7 @@ def test_the_page_of_doctor_has_no_private_text(url, home):
     assert not re.findall(r"<(?:code|pre)[^>]*>(?:touch|npm x)", page)
 
 
+@pytest.mark.slow
 def test_watch_neither_sends_nor_stores_private_text(url, home):
     with hook() as receiver:
         words = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)

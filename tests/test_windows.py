@@ -55,6 +55,7 @@ def url(server):
     return f"redis://127.0.0.1:{server.port}"
 
 
+@pytest.mark.slow
 def test_a_server_is_checked(server, tmp_path):
     on_windows(tmp_path, "verify", url(server), "--junit", "report.xml", status=(0, 1))
     assert "<testcase" in (tmp_path / "report.xml").read_text()
@@ -64,6 +65,7 @@ def test_a_server_is_checked(server, tmp_path):
     assert on_windows(tmp_path, "cli", url(server), "LLEN", f"bull:{QUEUE}:wait").strip() == "3"
 
 
+@pytest.mark.slow
 def test_restores_from_undo_file_and_export(server, tmp_path):
     def queues(task, *words):
         on_windows(tmp_path, "queues", task, "--target", url(server), *words)
@@ -78,6 +80,7 @@ def test_restores_from_undo_file_and_export(server, tmp_path):
     assert queues("restore", "all.jsonl", "--yes") == 3
 
 
+@pytest.mark.slow
 def test_one_watcher_holds_the_state(server, tmp_path):
     words = ("watch", url(server), "--every", "1s", "--state", "state", "--json")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -90,6 +93,7 @@ def test_one_watcher_holds_the_state(server, tmp_path):
     assert refused["error"]["code"] == "data.locked"
 
 
+@pytest.mark.slow
 def test_rendered_files_match_linux(tmp_path):
     (tmp_path / "sturdis.yaml").write_bytes(b"name: jobs\r\n")
     words = ("render", "--helm", "-o", "chart")
@@ -97,6 +101,7 @@ def test_rendered_files_match_linux(tmp_path):
     assert sturdis(*words, "--check", cwd=tmp_path).returncode == 0
 
 
+@pytest.mark.slow
 def test_every_other_verb_loads_or_says_what_it_needs(tmp_path):
     used = ("apply", "cli", "connect", "doctor", "probe", "queues", "render", "verify", "watch")
     for verb in VERBS.keys() - {*POSIX_ONLY, *used}:

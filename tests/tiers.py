@@ -2,7 +2,8 @@
 
 Whatever starts an optional program gets it from `program`, which declares the tier. A test that
 needs a part in another way says `@pytest.mark.tier("node")`. Where the part is missing the test is
-skipped with the reason, and the closing summary repeats it; with STURDIS_REQUIRE_TIERS=1 it fails.
+skipped, and the closing summary names the part; with STURDIS_REQUIRE_TIERS=1 the test fails.
+`make tiers` says why each part is missing.
 """
 
 import importlib.util
@@ -10,7 +11,7 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -164,6 +165,12 @@ def _sandbox() -> str:
     return _exporter() or _busybox()
 
 
+def _podman() -> str:
+    if os.geteuid() == 0 and all(map(shutil.which, ("podman", "runc", "catatonit"))):
+        return ""
+    return "it needs root, podman, runc and catatonit (Debian: apt install them)"
+
+
 def _checkov() -> str:
     return "" if shutil.which(matrix.CHECKOV) else "no checkov (scripts/checkov)"
 
@@ -248,6 +255,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "helm": ("Helm, which renders the chart", _helm),
     "compose": ("Docker Compose, which reads the Compose file", _compose),
     "sandbox": ("bubblewrap, which runs the images of Compose services", _sandbox),
+    "podman": ("podman, which runs the Compose file", _podman),
     "checkov": ("checkov, which scans what is rendered", _checkov),
     "dash": ("dash, the shell of Debian's images", _dash),
     "busybox": ("busybox, the shell and tools of Alpine's images", _busybox),
@@ -331,18 +339,8 @@ def missing(name: str) -> str:
     return TIERS[name][1]()
 
 
-def servers_that_ran(reports: Iterable[pytest.TestReport]) -> str:
-    """Return the summary line that names each release with a passed test marked with its tier."""
-    marked = [
-        value
-        for report in reports
-        if report.when == "call" and report.passed
-        for name, value in report.user_properties
-        if name == NEEDED
-    ]
-    ran = [
-        f"{row.exact_name()} ({count})"
-        for row in matrix.ALL_ROWS
-        if (count := marked.count(row.tier))
-    ]
-    return f"servers that ran (tests): {', '.join(ran)}" if ran else ""
+if __name__ == "__main__":
+    absent = [name for name in TIERS if missing(name)]
+    for name in absent:
+        print(f"{name:14}{missing(name)}")  # noqa: T201
+    print(f"{len(TIERS) - len(absent)} of {len(TIERS)} tiers are there")  # noqa: T201

@@ -168,6 +168,7 @@ STEPS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
     seen = Counter()
     for seed in range(1000):

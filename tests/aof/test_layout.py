@@ -24,6 +24,7 @@ transactions = st.lists(commands, min_size=1, max_size=3).map(
 units = st.lists(commands | transactions, max_size=6)
 
 
+@pytest.mark.slow
 @given(units, st.booleans())
 def test_units_are_found_where_they_were_written(written, stamped):
     stamp = b"#TS:1764000000\r\n" if stamped else b""
@@ -32,6 +33,7 @@ def test_units_are_found_where_they_were_written(written, stamped):
     assert [content[one.start : one.end] for one in found] == written
 
 
+@pytest.mark.slow
 @given(units, st.data())
 def test_truncated_unit_is_omitted(written, data):
     content = b"".join(written)

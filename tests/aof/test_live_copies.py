@@ -63,6 +63,7 @@ def write(parts: Path, files: Moment, *, with_times: bool) -> None:
             os.utime(parts / name, ns=(modified, modified))
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_incomplete_live_copy_is_never_started(server, tmp_path):

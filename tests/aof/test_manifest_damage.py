@@ -46,6 +46,7 @@ def accepted(data: Path) -> list[bytes]:
     return list(found.values())
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("rewrites", ["", "done", "done killed", "killed done"])

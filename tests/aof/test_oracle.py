@@ -29,6 +29,7 @@ def good_up_to(path: Path) -> int:
     return int(found[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_safe_end_matches_redis_check_aof(server, tmp_path):
     data = tmp_path / "data"

@@ -51,6 +51,7 @@ def test_chunking_does_not_change_the_result(units, rest, cuts):
     assert scan(pieces(whole, cuts)) == scan([whole])
 
 
+@pytest.mark.slow
 @given(UNITS, st.integers(1, 300), st.data())
 def test_trailing_zeros_are_reported_and_truncated(units, count, data):
     whole = b"".join(units)
@@ -61,6 +62,7 @@ def test_trailing_zeros_are_reported_and_truncated(units, count, data):
     assert seen.tail is not Tail.NONE or seen.safe_end == seen.size
 
 
+@pytest.mark.slow
 @given(UNITS, UNITS, st.sampled_from([b"*0\r\n", b"\r\n", b"$1\r\n", b"+OK\r\n", b"\0*"]))
 def test_locates_invalid_bytes(before, behind, odd):
     whole = b"".join(before)

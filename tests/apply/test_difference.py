@@ -28,6 +28,7 @@ def shown(before: object, after: object, path: str = "spec") -> list[str]:
     return [str(change) for change in readable_differences(*made)]
 
 
+@pytest.mark.slow
 @given(one=OBJECT)
 def test_an_object_does_not_differ_from_itself(one):
     assert readable_differences(one, copy.deepcopy(one)) == ()

@@ -127,6 +127,7 @@ def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
     assert changing(steps_of(THREE, facts_of(THREE, THREE, members=done))) == ["resume pod/redis-0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has", "wanted", "other", "why"),
     [
@@ -167,6 +168,7 @@ def test_scripts_and_apply_share_handover_markers():
 LARGER = Memory(limit="2Gi")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has", "wanted", "other", "told"),
     [

@@ -67,6 +67,7 @@ def parsed(store, *bases):
     return places(deletions.events((unit for one in found for unit in units(one)), Detector(bases)))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 def test_index_finds_accidents_without_reading_the_stream(site):
     with application(site) as app:
@@ -136,6 +137,7 @@ def test_states_of_a_snapshot_are_counted(site):
     assert [one.jobs for one in log.accidents(site.address)] == [1, 298]
 
 
+@pytest.mark.slow
 def test_state_keys_follow_a_server(site):
     draw, model = random.Random(1), StateKeys()  # noqa: S311  no secret
     wait, active, failed = (f"bull:q:{state}" for state in ("wait", "active", "failed"))
@@ -166,6 +168,7 @@ def test_parts_of_the_index_are_pruned_with_their_stream():
     assert retention.expired(names[:1], [chain], 2) == tuple(names[:1])
 
 
+@pytest.mark.slow
 def test_large_store_is_listed_rarely_except_after_a_flush(site, tmp_path):
     plant(site.server, "mails", 3)
     segments.begin_archive(site.store)

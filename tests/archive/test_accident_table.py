@@ -97,6 +97,7 @@ def site(request, tmp_path):
         yield getattr(request, "param", Stream)(tmp_path, stack)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", KINDS, indirect=True)
 @pytest.mark.parametrize(("accident", "has_unfinished", "lost"), TABLE)
 def test_only_unfinished_jobs_are_lost(site, accident, has_unfinished, lost):
@@ -120,6 +121,7 @@ def test_only_unfinished_jobs_are_lost(site, accident, has_unfinished, lost):
         assert (site.losses(), site.prune()) == ([], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq-5"])
 def test_older_libraries_report_the_same_losses(site, package):
     calls = {"gone": obliterate, "drained": drain, "removed": remove, "cleaned": clean}
@@ -130,6 +132,7 @@ def test_older_libraries_report_the_same_losses(site, package):
     assert site.losses() == [({"gone": 6}, False), ({"drained": drained}, False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", KINDS, indirect=True)
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
 def test_detects_losses_while_the_archiver_was_stopped(site, call, lost):
@@ -143,6 +146,7 @@ def test_detects_losses_while_the_archiver_was_stopped(site, call, lost):
         assert (site.unfinished("mails"), site.losses()) == (lost + 1, [])
 
 
+@pytest.mark.slow
 def test_a_running_archiver_reports_a_drain_and_its_undo(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))
@@ -155,6 +159,7 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(site):
         wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
 
 
+@pytest.mark.slow
 def test_obliterate_reviewed_halfway_is_one_loss(site):
     step = "await queue('mails').scripts.obliterate({ force: false, count: 4 });"
     with site.backed_up():
@@ -169,6 +174,7 @@ def test_obliterate_reviewed_halfway_is_one_loss(site):
     assert (loss.cause, loss.position, loss.queues[0].jobs) == ("obliterate", accident.position, 6)
 
 
+@pytest.mark.slow
 def test_surviving_jobs_do_not_hide_drained_ones(site):
     bulk = "[0, 0, 1e7, 1e7].map((delay) => ({ name: 'job', opts: { timestamp: now, delay } }))"
     with site.backed_up():
@@ -178,6 +184,7 @@ def test_surviving_jobs_do_not_hide_drained_ones(site):
     assert (site.prune(), site.losses()) == (1, [({"mails": 2}, False)])
 
 
+@pytest.mark.slow
 def test_restored_jobs_that_are_drained_again_are_lost_again(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))
@@ -187,6 +194,7 @@ def test_restored_jobs_that_are_drained_again_are_lost_again(site):
     assert (site.prune(), site.losses()) == (1, [({"mails": 6}, False)])
 
 
+@pytest.mark.slow
 def test_keeps_the_snapshot_from_before_a_drain(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))
@@ -196,6 +204,7 @@ def test_keeps_the_snapshot_from_before_a_drain(site):
     assert segments.chains(site.store)[0].snapshots[0] == chain.snapshots[0]
 
 
+@pytest.mark.slow
 def test_one_command_accepts_every_drain_of_a_queue(site):
     with site.backed_up():
         site.app((unfinished("nightly") + drain("nightly")) * 2 + add("mails", 1) + drain("mails"))
@@ -238,6 +247,7 @@ await q.removeJobScheduler('tick');
 """.replace("\n", " ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", KINDS, indirect=True)
 def test_ordinary_work_is_no_loss(site):
     with site.backed_up():

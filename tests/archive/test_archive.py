@@ -99,6 +99,7 @@ def test_restores_any_point_in_time_exactly(program, store, tmp_path):
         assert digest(again) == last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", [loads.PYTHON, loads.NODE])
 def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, store, tmp_path):
     log = tmp_path / "log"
@@ -200,6 +201,7 @@ def test_restores_flushed_data(store, tmp_path):
             assert digest(again) == before
 
 
+@pytest.mark.slow
 def test_unarchived_flush_is_not_ignored(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
@@ -249,6 +251,7 @@ def test_second_archiver_never_stops_the_first(store, tmp_path):
             assert digest(again) == digest(server)
 
 
+@pytest.mark.slow
 def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     other = start_server(tmp_path / "other", *SETTINGS)
@@ -275,6 +278,7 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
         assert again.call("GET", "a") == b"other"
 
 
+@pytest.mark.slow
 def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
     live, copy = (start_server(tmp_path / name, *SETTINGS) for name in ("live", "copy"))
     with live as server, copy as stage, archiving(server, store) as archiver:
@@ -291,6 +295,7 @@ def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
         wait_until_stored(server)
 
 
+@pytest.mark.slow
 def test_moved_server_continues_its_archive(store, tmp_path):
     with start_server(tmp_path / "old", *SETTINGS) as old:
         with archiving(old, store) as archiver:
@@ -327,6 +332,7 @@ def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
             assert archiver.next(Followed).anew
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_is_found(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
@@ -411,6 +417,7 @@ STORED = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", STORED)
 def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
     def run_example() -> subprocess.CompletedProcess[str]:
@@ -459,6 +466,7 @@ def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
         assert digest(again) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_a_server_is_followed_over_tls(store, tmp_path):
     authority = Authority(tmp_path / "authority")
@@ -494,6 +502,7 @@ def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
         assert digest(again) == expected
 
 
+@pytest.mark.slow
 def test_stores_a_command_larger_than_the_buffer(store, tmp_path):
     """Even behind a PING of the server, which nothing is stored for."""
     live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")

@@ -69,6 +69,7 @@ def test_reports_server_that_would_not_refuse_writes(tmp_path):
     assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in answer.stderr
 
 
+@pytest.mark.slow
 def test_up_accepts_writes_once_archived(tmp_path):
     spec, store = tmp_path / "sturdis.yaml", (tmp_path / "archive").as_uri()
     spec.write_text("archive: {maxLoss: 5s}\n")

@@ -71,6 +71,7 @@ def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(site):
         assert not segments.last_proof(site.store).fails(followed.chain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [layout.SEGMENT, layout.SNAPSHOT, layout.RECORD])
 def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(site, kind, tmp_path):
     with archiving(site.server, site.store, watch=0.05) as archiver:
@@ -155,6 +156,7 @@ def test_resume_hint_names_the_replaced_server(site):
 UP = ("up", "--port", "0", "--metrics-port", "0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("archive", "is_pruned"), [("keep: 30d", True), ("prove: true", False)])
 def test_up_applies_a_retention_that_the_spec_sets(archive, is_pruned, tmp_path):
     spec = tmp_path / "sturdis.yaml"

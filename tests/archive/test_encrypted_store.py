@@ -62,6 +62,7 @@ def test_stream_of_any_size_round_trips(store, folder, size):
     assert read(store, EARLY) == content
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_object_size(store):
     part = bytes(MIB)
     tracemalloc.start()
@@ -98,6 +99,7 @@ def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
     assert stores.is_guarded(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, MIB + 100])
 def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
     content = b"".join(segments.SnapshotUpload((os.urandom(size),)))

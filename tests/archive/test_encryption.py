@@ -101,6 +101,7 @@ def restored_jobs(site, into, *options):
     return int(re.search(rf"{QUEUE}: (\d+) waiting", shown)[1])
 
 
+@pytest.mark.slow
 def test_commands_work_with_the_key_and_objects_hide_queues(site, tmp_path):
     add_job(site)
     key, store = site.key.option, opened(site, site.key)
@@ -131,6 +132,7 @@ def test_commands_work_with_the_key_and_objects_hide_queues(site, tmp_path):
     assert plain == [layout.MARKER]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_wrong", [False, True])
 def test_missing_key_causes_no_damage_report_or_write(site, is_wrong):
     archive_a_job(site, site.key)
@@ -149,6 +151,7 @@ def test_missing_key_causes_no_damage_report_or_write(site, is_wrong):
     assert contents(site) == before
 
 
+@pytest.mark.slow
 def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(site):
     _anew, plain_point = archive_a_job(site)
     key = site.key.option
@@ -179,6 +182,7 @@ def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(site):
     assert restored_jobs(site, "after", *key) == 3
 
 
+@pytest.mark.slow
 def test_each_rotated_key_restores_its_own_period(site):
     _anew, early = archive_a_job(site, site.key)
     site.server.call("SET", "between", 1)  # or that point would also be the start of the next chain
@@ -222,6 +226,7 @@ def check_that_prune_keeps_the_first(site):
     assert not locked.keys() & contents(site).keys()
 
 
+@pytest.mark.slow
 def test_newer_chains_work_without_the_old_key(site):
     archive_a_job(site, site.key)
     new = site.new.option
@@ -274,6 +279,7 @@ def test_ignores_recipient_named_only_in_the_marker(site):
                 [*theirs.read(name)]
 
 
+@pytest.mark.slow
 def test_offline_key_is_dropped_only_by_rotation_and_still_restores(site):
     _anew, point = archive_a_job(site, site.key, recipients=[site.safe.public])
     before, setting = contents(site), f"add --recipient {site.safe.public} "
@@ -290,6 +296,7 @@ def test_offline_key_is_dropped_only_by_rotation_and_still_restores(site):
     assert restored_jobs(site, "last", "--to", later, *site.safe.option) == 2
 
 
+@pytest.mark.slow
 def test_advice_keeps_the_offline_key_as_a_recipient(site):
     key, safe = site.key.option, site.safe.public
     with archiving(site.server, opened(site, site.key, recipients=[safe])) as archiver:
@@ -326,6 +333,7 @@ def export_a_job(site, *keys):
     Exporter(at_address(site.url), opened(site, *keys), tell).run(stop)
 
 
+@pytest.mark.slow
 def test_exports_can_be_encrypted_rotated_and_restored(site):
     add_job(site)
     plain_store = opened(site)
@@ -378,6 +386,7 @@ def test_accepting_a_loss_stores_no_hash_of_the_queue_name(site):
     assert readable(site) == []
 
 
+@pytest.mark.slow
 def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
     key, data, store = Key(tmp_path / "key"), tmp_path / "data", str(tmp_path / "store")
     options = ("--data", str(data), "--archive", store)

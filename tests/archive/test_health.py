@@ -113,6 +113,7 @@ def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
         wait_until_stored(server)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["", layout.SNAPSHOT, layout.RECORD])
 def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, store, tmp_path):
     with archiving(server, store) as archiver:
@@ -152,6 +153,7 @@ def last_count(store):
     return segments.end_of(store, segments.chains(store)[-1])[0].keys
 
 
+@pytest.mark.slow
 def test_nearly_empty_restart_fails_until_accepted(server, store):
     come_back(server, store, 3)
     for _restart in range(2):
@@ -173,6 +175,7 @@ def test_nearly_empty_restart_fails_until_accepted(server, store):
     assert not any(name.endswith(layout.ACCEPTED) for name, _size in store.objects())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_expired", [True, False])
 def test_keys_that_expire_in_a_gap_are_not_lost(server, store, has_expired):
     cache = "for i = 1, 200 do redis.call('set', ARGV[1] .. i, i, 'px', ARGV[2]) end"

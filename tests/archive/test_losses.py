@@ -16,6 +16,7 @@ MAILS, OTHER = Queue("bull", "mails"), Queue("bull", "other")
 NOW = 1_800_000_000_000
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=20), st.data())
 def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
     jobs = [(b"%d" % number, NOW + delay) for number, delay in enumerate(delays)]

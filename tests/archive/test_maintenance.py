@@ -44,6 +44,7 @@ def server(tmp_path):
         yield started
 
 
+@pytest.mark.slow
 def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path):
     with maintained(
         f"redis://{LOOPBACK}:{server.port}", store, Policy(keep=0.1, every=0.5)
@@ -142,6 +143,7 @@ def test_an_option_without_effect_is_refused(options, store):
     assert "would have no effect" in answer.stderr
 
 
+@pytest.mark.slow
 def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tmp_path):
     with running("--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s") as up:
 

@@ -42,6 +42,7 @@ def store(link, tmp_path):
     return S3Store(buckets.BUCKET, tmp_path.name, silence=SILENCE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store):
     store.create("large", LARGE)
@@ -86,6 +87,7 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
     assert store.objects() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART + 1)]
 )
@@ -112,6 +114,7 @@ def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
     assert "did not answer in time" in caught.value.why
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_path):
     link.fault, link.after = "dropping", 1_000_000

@@ -49,6 +49,7 @@ def found(names, moment):
     return chosen.chain.name, chosen.snapshot, chosen.segments
 
 
+@pytest.mark.slow
 @given(archives(), st.data())
 def test_retained_points_restore_during_and_after_pruning(archive, data):
     names, now = archive

@@ -38,6 +38,7 @@ def await_stored(pod: Pod, word: bytes) -> None:
     wait_until(is_stored, "the archive has it")
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("spec", [Spec(), WITH_PASSWORDS], ids=["open", "passwords"])
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
@@ -72,6 +73,7 @@ def pod(tmp_path):
     return Pod(shells.shell("dash", server, tmp_path / "image", client=True), tmp_path, Spec())
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("s3")
 def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
@@ -93,6 +95,7 @@ def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
         assert server.call("MGET", "in the snapshot", "in the stream") == (value, value)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_queues_are_paused_if_the_archive_lags(pod):
     with pod.archived() as notices:
@@ -116,6 +119,7 @@ UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
 """Writes what no replica gets."""
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_trial_restore_proves_the_archive_or_fails(pod):
     with pod.archived() as notices:
@@ -135,6 +139,7 @@ def test_trial_restore_proves_the_archive_or_fails(pod):
             assert difference == "db0: 2 keys on the server, 1 restored"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
 def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
     shell = shells.shell(shell_name, server, tmp_path / "image", client=True)

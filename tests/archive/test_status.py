@@ -77,6 +77,7 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
     assert failed.problem(Proof(2 * DAY_MS + 1, "", 0, 0, 0, ()), 3 * DAY_MS) == ""
 
 
+@pytest.mark.slow
 @embedded
 def test_status_fails_until_the_user_has_the_documented_rights(server, store):
     manual = (Path(__file__).parents[2] / "docs/security.md").read_text()
@@ -98,6 +99,7 @@ def test_status_fails_until_the_user_has_the_documented_rights(server, store):
     assert server.info("stats")["sync_full"] == "1"
 
 
+@pytest.mark.slow
 @embedded
 def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store, tmp_path):
     (tmp_path / "password").write_text("secret")
@@ -202,6 +204,7 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
     assert bool(inventory.status(store, at_address(url(server))).problems) is is_loss
 
 
+@pytest.mark.slow
 @embedded
 def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
     stop, policy = Event(), Policy(server=str(tmp_path / "missing"))

@@ -203,6 +203,7 @@ FAULTS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_status_passes_exactly_when_a_restore_gives_every_job(seed, tmp_path):
     with closing(Site(tmp_path, seed)) as site:

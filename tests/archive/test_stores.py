@@ -56,6 +56,7 @@ def content(store, name: str) -> bytes:
     return b"".join(store.read(name))
 
 
+@pytest.mark.slow
 def test_create_is_exclusive_and_idempotent(store):
     store.create("chain/one", b"first")
     store.create("chain/one", b"first")
@@ -64,6 +65,7 @@ def test_create_is_exclusive_and_idempotent(store):
     assert content(store, "chain/one") == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_restores_encrypted_multipart_snapshot(store, tmp_path):
     with using_keys(Key(tmp_path / "key")), start_server(tmp_path / "live", *SETTINGS) as server:
@@ -97,6 +99,7 @@ def test_one_concurrent_create_wins(store):
     assert won == [content(store, "raced")]
 
 
+@pytest.mark.slow
 def test_detects_store_that_overwrites_on_create(store, tmp_path):
     class Replacing(FolderStore):
         def create(self, name: str, content: bytes) -> None:
@@ -109,6 +112,7 @@ def test_detects_store_that_overwrites_on_create(store, tmp_path):
     assert store.objects() == []
 
 
+@pytest.mark.slow
 def test_large_object_round_trips(store):
     parts = [bytes([number]) * 3_000_001 for number in range(10)]
     store.upload("chain/large", iter(parts))
@@ -117,6 +121,7 @@ def test_large_object_round_trips(store):
     assert content(store, "chain/large") == b"replaced"
 
 
+@pytest.mark.slow
 def test_an_upload_that_fails_leaves_nothing(store):
     def broken():
         yield b"x" * 20_000_000
@@ -221,6 +226,7 @@ def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
     assert store.objects() == []
 
 
+@pytest.mark.slow
 @pytest.mark.tier("s3")
 @pytest.mark.tier("embedded")
 def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
@@ -288,6 +294,7 @@ def _lose_a_segment(names):
     return [name for name in names if name.endswith(layout.SEGMENT)][:1]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(
     "lose", [_lose_the_first, _lose_all_but_one, _lose_the_snapshot, _lose_a_segment]
@@ -311,6 +318,7 @@ def test_missing_required_object_triggers_a_new_snapshot(lose, store, tmp_path):
         assert digest(again) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("left", [None, b"", b'{"format'])
 def test_restores_everything_without_the_first_object(left, tmp_path):

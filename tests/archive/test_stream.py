@@ -26,6 +26,7 @@ def fed(*chunks: bytes, db: int = 0) -> Pending:
     return pending
 
 
+@pytest.mark.slow
 @given(UNITS, CUTS, st.integers(0, 10_000))
 def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
     whole = b"".join(units)[:end]
@@ -36,6 +37,7 @@ def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
     assert len(pending) == len(whole) - safe
 
 
+@pytest.mark.slow
 @given(UNITS, CUTS)
 def test_taking_between_chunks_loses_nothing(units, cuts):
     whole, pending, taken = b"".join(units), Pending(0, 0), b""
@@ -80,6 +82,7 @@ def test_rejects_malformed_commands(wrong):
         fed(wrong)
 
 
+@pytest.mark.slow
 @given(UNITS)
 def test_every_command_is_read_with_its_unit_and_database(units):
     body = stream.select(3) + b"".join(units)

@@ -155,6 +155,7 @@ def stream_commands(seed, key):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.tier(REDIS_88.tier)
 def test_random_stream_commands_match_redis(tmp_path):

@@ -51,6 +51,7 @@ def doctor(site, *options):
     return json.loads(sturdis("doctor", site.url, "--json", *options).stdout)
 
 
+@pytest.mark.slow
 def test_both_kinds_report_the_same_loss(site):
     flush(site)
     with site.backed_up():
@@ -63,6 +64,7 @@ def test_both_kinds_report_the_same_loss(site):
         assert not backup.status(at_address(site.url)).problems
 
 
+@pytest.mark.slow
 def test_doctor_names_the_one_restore_first(site):
     flush(site)
     with site.backed_up():
@@ -116,6 +118,7 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
     assert note.startswith(NO_BACKUP)
 
 
+@pytest.mark.slow
 def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
     store = open_store(str(tmp_path / "store"))
     with clustered(tmp_path, binaries.find_embedded()) as nodes:

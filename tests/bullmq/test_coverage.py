@@ -39,6 +39,7 @@ def searches_without_coverage(path: Path) -> set[str]:
     return used & WITHOUT_COVERAGE
 
 
+@pytest.mark.slow
 def test_no_verb_searches_without_coverage():
     found = {
         str(path.relative_to(SOURCE)): names

@@ -28,6 +28,7 @@ facts = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300)
 @given(facts)
 def test_runnable_or_unknown_keys_are_not_leaks(job):

@@ -69,6 +69,7 @@ def test_statuses_codes_and_names_stay(template, values):
     assert len({signature_id(template.format(value)) for value in values}) == len(values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "alphabet", "length"),
     [

@@ -61,6 +61,7 @@ def test_words_that_look_like_options_belong_to_the_command(up):
     assert cli(up, "echo", "-x").stdout == "-x\n"
 
 
+@pytest.mark.slow
 def test_bytes_pass_unchanged_both_ways(up):
     command = [*map(os.fsencode, STURDIS), b"cli", b"--target", up.url.encode()]
     subprocess.run([*command, b"set", b"raw", b"\xff\xfe"], check=True, stdout=subprocess.DEVNULL)
@@ -68,6 +69,7 @@ def test_bytes_pass_unchanged_both_ways(up):
     assert answer.stdout == b"\xff\xfe\n"
 
 
+@pytest.mark.slow
 def test_waits_for_a_blocking_command(up):
     with subprocess.Popen(
         [*STURDIS, "cli", "--target", up.url, "blpop", "later", "0"],
@@ -120,6 +122,7 @@ def test_reports_full_disk_on_stdout(up):
     assert (answer.returncode, error_code(answer)) == (15, "output.lost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("--help",), ("--version",), ("verify", "--help")])
 def test_reports_full_disk_when_printing_help(words):
     line = f"{' '.join(STURDIS)} {' '.join(words)} > /dev/full"

@@ -59,6 +59,7 @@ def parsed(command: str) -> dict[str, object]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "verb", ["cli", "copy", "doctor", "probe", "queues", "render", "repair", "up", "verify"]
 )
@@ -71,6 +72,7 @@ def test_verbs_accept_suggested_server_options(verb, commands):
         assert found["tls_ca"] == commands.tls.ca
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
 def test_verbs_accept_suggested_deployment_options(verb, commands):
@@ -140,6 +142,7 @@ def as_typed(commands: list[str]) -> list[dict[str, object]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ODD)
 def test_each_fix_names_only_its_queue_and_job(name):
     plain = name.replace(":", "")

@@ -37,6 +37,7 @@ def test_second_hangup_does_not_kill_the_server():
     assert heard == [StopRequested(signal.SIGHUP)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems limit no address space")
 def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
     answer = subprocess.run(
@@ -64,6 +65,7 @@ def test_rejects_folder_name_with_a_newline(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_user_without_a_home_can_inspect_and_copy_but_must_name_a_folder(tmp_path):
     homeless = ("unshare", "--user", "--map-user=12345", "env", "-u", "HOME")

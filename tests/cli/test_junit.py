@@ -57,6 +57,7 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
     assert (precious.read_text(), (tmp_path / "v.xml").read_text()) == ("mine", "<report/>")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["missing/v.xml", "", ".", "x\n" + "y" * 300])
 def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     with running("--ephemeral", "--server", "embedded"):
@@ -69,6 +70,7 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_reports_unwritable_folder(tmp_path):
     tmp_path.chmod(0o500)
     answer = sturdis_of_an_ordinary_user("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))

@@ -52,6 +52,7 @@ def suite_of(text: str) -> ET.Element:
     return suite
 
 
+@pytest.mark.slow
 @given(FINDINGS)
 def test_any_report_is_well_formed_and_every_check_has_its_case(findings):
     suite = suite_of(junit.of_report(Report("redis://h:1", findings)))

@@ -29,6 +29,7 @@ def shown_on_a_terminal(*words: str, columns: int) -> str:
     return shown.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
     with start_server(tmp_path) as server:

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.pure
 FROM_GIT = {"url": "file:///clone", "vcs_info": {"vcs": "git", "commit_id": "0123abc" + "d" * 33}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("origin", "suffix"),
     [(json.dumps(FROM_GIT), " (commit 0123abc)"), ('{"dir_info": {}}', ""), ("[", "")],

@@ -168,7 +168,9 @@ def crash(machine, client, node):
     return client.longest_gap(began)
 
 
-def crash_each_node(cluster, machine, namespace, tmp_path, tell):
+@pytest.mark.thorough
+@pytest.mark.alone
+def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, tell):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = nodes_of(deployed)
@@ -188,7 +190,9 @@ def crash_each_node(cluster, machine, namespace, tmp_path, tell):
     change(deployed, client, tell, "back to two proxies")
 
 
-def drain_the_master(cluster, namespace, tmp_path, tell):
+@pytest.mark.thorough
+@pytest.mark.alone
+def test_a_drained_node_hands_over(cluster, namespace, tmp_path, tell):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = nodes_of(deployed)
@@ -209,7 +213,9 @@ def drain_the_master(cluster, namespace, tmp_path, tell):
     assert not client.lost(successor)
 
 
-def roll_out_from_each_master(cluster, namespace, tmp_path, tell):
+@pytest.mark.thorough
+@pytest.mark.timeout(1200)
+def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, tell):
     deployed = deploy(cluster, namespace, tmp_path)
     client = PlainClient(cluster, namespace)
     client.start(SECRET)
@@ -221,7 +227,9 @@ def roll_out_from_each_master(cluster, namespace, tmp_path, tell):
         assert after == epoch + 1, "the master changed once"
 
 
-def change_proxies_by_git(cluster, tmp_path, tell):
+@pytest.mark.thorough
+@pytest.mark.tier("gitops")
+def test_argo_cd_changes_the_proxies(cluster, tmp_path, tell):
     lines = "topology: sentinel\nstorage: {size: 1Gi}\n"
     with argocd.running(), gitops.kept(cluster, tmp_path, "base", "redis", lines) as kept:
         kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
@@ -254,13 +262,6 @@ def change(deployed, client, tell, what, **keys):
     tell(f"the seed's client, {what}: writes waited {client.longest_pause(began):.1f} s")
     assert not [at for at in client.events("refused").values() if at > began]
     assert not client.lost(master(deployed))
-
-
-if os.environ.get("THOROUGH"):  # minutes each: docs/cluster-tier.md
-    test_each_node_crashes_in_turn = pytest.mark.alone(crash_each_node)
-    test_a_drained_node_hands_over = pytest.mark.alone(drain_the_master)
-    test_a_rollout_changes_the_master_once = pytest.mark.timeout(1200)(roll_out_from_each_master)
-    test_argo_cd_changes_the_proxies = pytest.mark.tier("gitops")(change_proxies_by_git)
 
 
 @pytest.mark.xdist_group("crashes")

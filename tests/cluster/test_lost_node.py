@@ -1,7 +1,6 @@
 """One server loses its node, and nobody acts. Longhorn is the stand-in of machine/longhorn.py."""
 
 import contextlib
-import os
 import re
 import time
 
@@ -67,7 +66,10 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
     assert not missing
 
 
-def cut_off_under_load(cluster, machine, namespace, tmp_path, tell):
+@pytest.mark.thorough
+def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
+    cluster, machine, namespace, tmp_path, tell
+):
     """A client beside the old server goes on adding jobs, which the new server never reads."""
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
     node = node_of(deployed)
@@ -103,7 +105,8 @@ def cut_off_under_load(cluster, machine, namespace, tmp_path, tell):
         tell(f"after the next restart, they lack {gone[0]} and {gone[1]}")
 
 
-def hung_clients(cluster, machine, namespace, tmp_path):
+@pytest.mark.thorough
+def test_doctor_reports_clients_that_hang_on_a_lost_node(cluster, machine, namespace, tmp_path):
     deployed = deploy(cluster, namespace, tmp_path, pod={"nodeSelector": CRASHED})
     PlainClient(cluster, namespace).start(nodeSelector=STEADY)
     node = node_of(deployed)
@@ -123,7 +126,9 @@ def uptime(deployed):
     return int(re.search(r"uptime_in_seconds:(\d+)", redis(deployed, "info", "server"))[1])
 
 
-def lose_the_archivers_node(cluster, machine, bucket, namespace, tmp_path, *, tell):
+@pytest.mark.thorough
+@pytest.mark.tier("s3")
+def test_the_archiver_leaves_a_lost_node(cluster, machine, bucket, namespace, tmp_path, *, tell):
     allow_all_nodes(cluster, namespace)
     words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
     cluster.kubectl("-n", namespace, "create", "secret", "generic", "bucket", *words)
@@ -143,9 +148,3 @@ def lose_the_archivers_node(cluster, machine, bucket, namespace, tmp_path, *, te
     wait_until(lambda: not accepts_writes(), "maxLoss to apply", seconds=60, every=1)
     wait_until(accepts_writes, "another archiver", seconds=GOAL_SECONDS, every=1)
     tell(f"maxLoss, the archiver's node crashes: writes resume after {time.time() - began:.0f} s")
-
-
-if os.environ.get("THOROUGH"):  # minutes each: docs/cluster-tier.md
-    test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients = cut_off_under_load
-    test_doctor_reports_clients_that_hang_on_a_lost_node = hung_clients
-    test_the_archiver_leaves_a_lost_node = pytest.mark.tier("s3")(lose_the_archivers_node)

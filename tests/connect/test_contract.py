@@ -204,11 +204,13 @@ def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
         yield first, second
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 def test_the_typescript_connection_compiles_under_strict():
     assert "reconnectOnError: (error = new Error()) =>" in compiled()
 
 
+@pytest.mark.slow
 @languages
 def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
     with (
@@ -232,6 +234,7 @@ def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
     assert Counter(done) == Counter(acknowledged)
 
 
+@pytest.mark.slow
 @languages
 def test_producer_without_reconnect_stays_on_the_read_only_server(language, tmp_path):
     with replicated(tmp_path) as (old, new), TcpProxy(old.port) as service:
@@ -265,6 +268,7 @@ class CountingProxy(TcpProxy):
         return True
 
 
+@pytest.mark.slow
 @languages
 def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
     # everysec would hold writes back on a slow disk, and a job done before the kill be done again
@@ -291,6 +295,7 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
     assert Counter(program.told("done")) == Counter(program.told("acknowledged"))
 
 
+@pytest.mark.slow
 @languages
 def test_client_leaves_a_half_open_connection(language, tmp_path):
     with (
@@ -307,6 +312,7 @@ def test_client_leaves_a_half_open_connection(language, tmp_path):
         program.wait("done", 2)
 
 
+@pytest.mark.slow
 @languages
 def test_an_idle_worker_keeps_its_connections_until_a_job_is_due(language, tmp_path):
     with (

@@ -62,6 +62,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_client_certificates_work_from_commonjs_and_python(folder):
     authority = Authority(folder / "authority")
     cert, key = files = authority.certificate("both", LOOPBACK)
@@ -71,6 +72,7 @@ def test_client_certificates_work_from_commonjs_and_python(folder):
             assert run_job(folder, form, f"{server.url}?family=4", *options) == "done"
 
 
+@pytest.mark.slow
 def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
     with clustered(folder, "redis-server") as servers:
         url = f"redis://{LOOPBACK}:{servers[0].port}"
@@ -117,6 +119,7 @@ def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
     assert "s3cr3t" not in answer.stdout + answer.stderr + as_json.stdout
 
 
+@pytest.mark.slow
 def test_every_form_is_strict_typescript(folder):
     at = Address("h", username="app", tls=Tls(ca="ca.pem"), family=0)
     logins = {

@@ -25,6 +25,7 @@ def go_on(log):
         loads.wait_for_events(log, kind, loads.events_in(log, kind) + 100)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("embedded")
 def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
@@ -62,6 +63,7 @@ def test_the_connection_of_a_running_deployment_names_its_sentinels(tmp_path):
         assert deployed.password not in shown
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_python_client_resends_a_command_after_failover(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:

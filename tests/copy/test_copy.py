@@ -69,6 +69,7 @@ def test_copy_under_load_has_all_acknowledged_writes(server, tmp_path):
         assert "mended" not in {event["event"] for event in copied.before}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 def test_copy_of_idle_server_has_the_same_digest(program, tmp_path):
     with start_server(tmp_path / "data", *AOF, server=program) as server:
@@ -112,6 +113,7 @@ def end_rewrite(server: Server) -> None:
         os.kill(int(child), signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_interrupted_copy_cleans_up_and_restores_the_setting(number, tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
@@ -122,6 +124,7 @@ def test_interrupted_copy_cleans_up_and_restores_the_setting(number, tmp_path):
         assert [path.name for path in tmp_path.iterdir()] == ["data"]
 
 
+@pytest.mark.slow
 def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         process.kill()

@@ -36,6 +36,7 @@ def test_rejects_files_that_are_not_local(tmp_path):
     assert not (tmp_path / "copy").exists()
 
 
+@pytest.mark.slow
 def test_reports_unreadable_files(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir/appendonly.aof.manifest").chmod(0)

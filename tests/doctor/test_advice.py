@@ -143,6 +143,7 @@ def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) ->
         return size(server)
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize(
     ("kind", "how"), [*((kind, "terminate") for kind in KINDS), ("stock", "kill"), ("file", "kill")]
@@ -158,6 +159,7 @@ def test_following_advice_never_loses_data(tmp_path, kind, how):
     assert with_advice >= without, typed
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_advised_start_keeps_data_after_a_kill(tmp_path):
     port = ports.free_port()
@@ -179,6 +181,7 @@ def judged(url: str, check: str) -> dict[str, str]:
     return next(item for item in checks if item["id"] == check)
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_advised_policy_change_persists(tmp_path):
     evicting = Kind(conf="appendonly yes\nmaxmemory 64mb\nmaxmemory-policy allkeys-lru\n")
@@ -199,6 +202,7 @@ def test_advised_policy_change_persists(tmp_path):
         assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_data_survives_a_start_command_that_disables_aof(tmp_path):
     overridden = Kind(("--appendonly", "no", "--save", ""), conf=DEBIAN)
@@ -219,6 +223,7 @@ def test_data_survives_a_start_command_that_disables_aof(tmp_path):
         assert size(server) == everything
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
     port = ports.free_port()
@@ -246,6 +251,7 @@ def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
         assert size(server) == everything
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_advice_to_persist_settings_includes_a_changed_dir(tmp_path):
     other = tmp_path / "other"
@@ -288,6 +294,7 @@ def test_unwritable_config_file_is_left_to_the_user(tmp_path):
         assert "`appendonly yes`" in do
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
     shared, own = tmp_path / "shared", tmp_path / "own"
@@ -313,6 +320,7 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
             assert size(new) == size(server)
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("how", ["the same file", "included"])
 def test_shared_config_file_is_not_rewritten(tmp_path, how):
@@ -349,6 +357,7 @@ def test_shared_folder_with_separate_files_is_healthy(tmp_path):
             assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
     with (
@@ -368,6 +377,7 @@ def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
 FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit", "appendonly-off")
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("fault", FULL)
 def test_advice_for_a_failing_server_loses_nothing(tmp_path, fault):
@@ -396,6 +406,7 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
     assert "maxmemory-policy noeviction" not in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reversed", [False, True])
 def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
@@ -412,6 +423,7 @@ def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_pa
         assert server.info("memory")["maxmemory_policy"] == "noeviction"
 
 
+@pytest.mark.slow
 def test_advice_for_up_loses_nothing(tmp_path):
     data = ("--data", str(tmp_path / "data"))
     with running(*data) as up:

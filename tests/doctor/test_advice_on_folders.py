@@ -66,6 +66,7 @@ def end(server: Server) -> None:
     server.process.wait()
 
 
+@pytest.mark.slow
 def test_advice_saves_in_memory_data_first(tmp_path):
     data = tmp_path / "my data"
     with start_server(data) as server:
@@ -87,6 +88,7 @@ def test_advice_saves_in_memory_data_first(tmp_path):
             assert server.call("DBSIZE") == 8
 
 
+@pytest.mark.slow
 def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
     data = tmp_path / "data"
     with start_server(tmp_path / "other") as server:
@@ -192,6 +194,7 @@ def test_converts_the_newer_of_two_files(tmp_path):
         assert server.call("DBSIZE") == 7
 
 
+@pytest.mark.slow
 def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF) as server:
@@ -242,6 +245,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
         assert server.call("DBSIZE") == 30
 
 
+@pytest.mark.slow
 def test_unreadable_folder_is_not_empty(tmp_path):
     data = tmp_path / "data"
     forgotten(data)
@@ -336,6 +340,7 @@ def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
         assert up.cli("dbsize") == "5"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "row",
     [pytest.param(row, id=str(row), marks=pytest.mark.tier(row.tier)) for row in matrix.ROWS],

@@ -191,6 +191,7 @@ def test_risk_of_1000_queues_prints_one_line():
     assert len(text.splitlines()) < 15
 
 
+@pytest.mark.slow
 def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
     added = int(time.time()) - 3_600
     with start_server(tmp_path / "data", "--appendonly", "no", "--maxmemory", "200mb") as server:

@@ -32,6 +32,7 @@ def begun(server: Server) -> subprocess.Popen[str]:
     return process
 
 
+@pytest.mark.slow
 def test_ctrl_c_disables_aof_again(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
@@ -42,6 +43,7 @@ def test_ctrl_c_disables_aof_again(tmp_path):
         assert persistence(server, "aof_enabled") == "0"
 
 
+@pytest.mark.slow
 def test_kill_while_enabling_aof_keeps_data(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)

@@ -54,6 +54,7 @@ def is_diagnosis(node):
     return is_call and node.args and isinstance(node.args[0], ast.Constant)
 
 
+@pytest.mark.slow
 def test_no_id_in_the_source_is_misspelled():
     used = set().union(*map(ids_used_in, modules()))
     unknown = used - known_ids() - CODES.keys() - {"test"}  # the message of `watch --test`

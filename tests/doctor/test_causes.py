@@ -64,6 +64,7 @@ def about_workers(server: Server) -> dict[str, Diagnosis]:
     return {one.queue: one for one in examined(server).found if one.id.startswith("workers.")}
 
 
+@pytest.mark.slow
 def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
     app.do("timeouts", server)
     wait_until(lambda: any(int(one["age"]) > 5 for one in readers(server, "command")), "timeouts")
@@ -81,6 +82,7 @@ def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
     assert about_workers(server) == {}
 
 
+@pytest.mark.slow
 def test_detects_connections_dropped_by_a_proxy(app, server):
     app.do("behind-proxy", server)
     app.do("add", server)
@@ -112,6 +114,7 @@ def fail_over(app: Application, old: Server, new: Server) -> None:
     app.do("add", new)
 
 
+@pytest.mark.slow
 def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
     settings = (*SETTINGS, "--repl-diskless-sync-delay", "0")
     with start_server(tmp_path / "new", *settings) as new:
@@ -130,6 +133,7 @@ def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
         app.await_all_jobs("proxied")
 
 
+@pytest.mark.slow
 def test_the_ids_of_kept_jobs_are_freed(app, server, tmp_path):
     app.do("same-ids", server)
     wait_until(lambda: server.call("ZCARD", "bull:ids:completed") == 30, "the first jobs")
@@ -140,6 +144,7 @@ def test_the_ids_of_kept_jobs_are_freed(app, server, tmp_path):
     app.await_all_jobs("ids")
 
 
+@pytest.mark.slow
 def test_schedulers_run_again_after_a_flush(app, server, tmp_path):
     def runs() -> int:
         return len(app.do("ledger").get("cron", {"done": []})["done"])
@@ -157,6 +162,7 @@ def test_schedulers_run_again_after_a_flush(app, server, tmp_path):
     assert ids(examined(server)) == set()
 
 
+@pytest.mark.slow
 def test_freed_memory_does_not_fill_again(app, server, tmp_path):
     app.do("large", server)
     app.await_all_jobs("large")
@@ -169,6 +175,7 @@ def test_freed_memory_does_not_fill_again(app, server, tmp_path):
     assert app.do("ledger")["large"]["added"] == 400
 
 
+@pytest.mark.slow
 def test_bursts_and_restarts_of_the_only_worker_raise_nothing(app, server):
     app.do("rolling", server)
     wait_until(lambda: server.call("ZCARD", "bull:bursty:completed"), "a job")
@@ -184,6 +191,7 @@ while now() < began + 1.05 do end
 """
 
 
+@pytest.mark.slow
 def test_blocking_script_is_attributed_to_its_queue(server):
     server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
     server.call("EVAL", BLOCK, 1, "bull:mails:completed", "a job's secret")

@@ -21,6 +21,7 @@ NAMES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", NAMES)
 def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
     with faulty(tmp_path, fault_options.ClockStep(), server) as fault:

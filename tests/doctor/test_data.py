@@ -39,6 +39,7 @@ def rewritten(folder: Path, server: str) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     data = rewritten(tmp_path / "data", server)

@@ -39,6 +39,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.slow
 def test_healthy_deployment_under_load_has_no_findings(tmp_path):
     with running("--ephemeral") as up:
         port = int(up.ready["port"])
@@ -69,6 +70,7 @@ def test_uses_the_password_without_printing_it(tmp_path):
         assert "not to be" not in inside.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", [PYTHON, NODE])
 def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language):
     with load(server, tmp_path, language, rate=20) as workers:
@@ -184,6 +186,7 @@ def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
     assert find_server(tmp_path / "data") == (None, ())
 
 
+@pytest.mark.slow
 def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data)) as up:

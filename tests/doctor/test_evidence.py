@@ -33,6 +33,7 @@ def test_flush_is_reported_while_nobody_is_connected(server):
     assert finding.do.startswith(RESTORE_FIRST)
 
 
+@pytest.mark.slow
 def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path):
     # Stand-ins for the keys that closed queues of Bull and BullMQ leave.
     server.call_all(("SET", f"bull:order-{number}:id", 1) for number in range(1100))

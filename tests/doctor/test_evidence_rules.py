@@ -137,6 +137,7 @@ def test_missing_workers_are_explained_by_refused_logins():
     assert missing.do.startswith("do as clients.denied says")
 
 
+@pytest.mark.slow
 def test_many_empty_queues_are_healthy_while_they_have_workers():
     samples = [QueueSample(Queue("bull", f"shop-{number}"), counter=1) for number in range(1000)]
     queues = [QueueSamples(sample, sample) for sample in samples]

@@ -56,6 +56,7 @@ def failed_ids(server):
     return set(server.call("ZRANGE", "bull:mails:failed", 0, -1))
 
 
+@pytest.mark.slow
 @both_libraries
 def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
     prisma = "\nInvalid `prisma.user.create()` invocation:\n\n\n"
@@ -86,6 +87,7 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
         first += group["jobs"]
 
 
+@pytest.mark.slow
 @both_libraries
 def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
     run(app, [job("database is down", name) for name in ("row", "row", "file") * 10])
@@ -100,6 +102,7 @@ def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
     assert failed_ids(server) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["bullmq-5"])
 def test_removed_failures_are_read_from_old_events(app, server):
     run(app, [job(f"no row {number}", **REMOVED) for number in range(20)])
@@ -110,6 +113,7 @@ def test_removed_failures_are_read_from_old_events(app, server):
     assert "queues retry" not in note
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["bull"])
 def test_removed_bull_failures_are_observed_or_unknown(app, server):
     run(app, [job("no record", **REMOVED) for _ in range(20)])
@@ -122,6 +126,7 @@ def test_removed_bull_failures_are_observed_or_unknown(app, server):
     assert "queues retry" not in finding.do
 
 
+@pytest.mark.slow
 @both_libraries
 def test_a_batch_that_is_added_twice_gets_a_note(app, server):
     jobs = [job() for _ in range(30)]

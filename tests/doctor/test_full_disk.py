@@ -26,6 +26,7 @@ LARGE = "redis.call('set', 'large', ARGV[1]); return redis.call('incr', 'n')"
 PAGE = 4096
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
     with (

@@ -73,6 +73,7 @@ def on_a_disk_that_fails(folder: Path, server: str) -> Iterator[Sick]:
         yield Sick(one, disk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
     with on_a_disk_that_fails(tmp_path, server) as sick:
@@ -91,6 +92,7 @@ def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
             assert again.call("GET", key) == b"value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
     with on_a_disk_that_fails(tmp_path, server) as sick:
@@ -115,6 +117,7 @@ def test_changes_nothing_unless_requested(tmp_path):
         assert "rewrite" not in (tmp_path / "data/server.log").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-8.0")
 def test_plan_requires_confirmation(tmp_path):
     with on_a_disk_that_fails(tmp_path, REDIS_8.server) as sick:

@@ -97,24 +97,28 @@ def await_each_job_once(scene: Scene, queue: str) -> None:
     assert sorted(done) == list(range(len(done)))
 
 
+@pytest.mark.slow
 def test_healthy_busy_queue_has_no_findings(scene):
     assert about(scene.found, "healthy") == []
     scene.tell("healthy")
     await_each_job_once(scene, "healthy")
 
 
+@pytest.mark.slow
 def test_a_deduplication_key_that_the_release_replaces_is_no_problem(scene):
     assert about(scene.found, "heals-itself") == []
     scene.tell("heals-itself")
     await_each_job_once(scene, "heals-itself")
 
 
+@pytest.mark.slow
 def test_only_the_misspelled_option_is_pointed_out(scene):
     assert [note for note in scene.found.notes if "has the option" in note] == [
         "bull:only-producer: job 1 has the option backOff, which has no effect, unlike backoff"
     ]
 
 
+@pytest.mark.slow
 def test_failures_that_are_not_retried_are_notes(scene):
     told = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
     assert "job 3 has failed without a retry" in told
@@ -122,6 +126,7 @@ def test_failures_that_are_not_retried_are_notes(scene):
     assert about(scene.found, "swallowing") == []
 
 
+@pytest.mark.slow
 def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
     assert scene.metrics == {
         "stuck": ["stuck bull:flow"], "parents": ["flow"],
@@ -129,6 +134,7 @@ def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", INCIDENTS)
 def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
     assert is_diagnosed(scene.found, queue), (about(scene.found, queue), scene.found.notes)

@@ -104,6 +104,7 @@ def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
     )
 
 
+@pytest.mark.slow
 def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
     data = tmp_path / "data"
     fetched = write_copy(tmp_path / "fetched")

@@ -190,6 +190,7 @@ def test_unserved_jobs_are_reported_with_connected_clients():
     assert "client kill addr 10.0.0.7:4000" in told.do
 
 
+@pytest.mark.slow
 def test_same_problem_in_many_queues_prints_one_entry():
     many = [replace(IDLE, queue=Queue("bull", f"mails-{number}")) for number in range(5_000)]
     seen = sight(queues=[QueueSamples(one, one) for one in many], clients=[client()] * 5_000)

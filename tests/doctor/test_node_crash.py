@@ -63,6 +63,7 @@ def api_server(*, hangs: bool, forwarded: list[str]) -> Iterator[str]:
             thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs", [True, False], ids=["timeout", "no route"])
 def test_blames_the_node_after_one_request_and_not_the_api_server(tmp_path, hangs):
     forwarded: list[str] = []

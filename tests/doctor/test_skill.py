@@ -11,6 +11,7 @@ from tests.support.running import sturdis
 from tests.support.servers import start_server
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_listed_commands_print_json_and_write_nothing(tmp_path):
     commands = re.findall(r"(?m)^sturdis (.*)$", sturdis("help", "skill").stdout)

@@ -40,6 +40,7 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
     assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_second_run_reports_no_settings_change(tmp_path, row):
     settings = ("--appendonly", "yes", "--maxmemory", "200mb")
@@ -53,6 +54,7 @@ def test_second_run_reports_no_settings_change(tmp_path, row):
     assert (ids(examination), examination.unseen) == (set(), ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_fixes_work_on_each_release(tmp_path, row):
     with start_server(tmp_path, server=row.server) as server:

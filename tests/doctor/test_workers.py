@@ -92,6 +92,7 @@ def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
         yield server, process
 
 
+@pytest.mark.slow
 def test_explains_why_jobs_wait(tmp_path):
     with stuck(tmp_path / "data") as (server, process):
         add_by_hand(server, "nobody")

@@ -35,6 +35,7 @@ def test_zero_in_1000_bounds_the_rate_below_3_in_1000():
     assert tables.percent(tables.upper_bound(0, 1000)) == "0.30 %"
 
 
+@pytest.mark.slow
 @given(st.integers(1, 150), st.data())
 def test_bound_has_95_percent_confidence(trials, data):
     seen = data.draw(st.integers(0, trials - 1))
@@ -49,6 +50,7 @@ def test_zero_failures_match_closed_form_and_rule_of_three(trials):
     assert bound < 3 / trials
 
 
+@pytest.mark.slow
 @given(st.integers(1, 300), st.data())
 def test_trials_tighten_the_bound_and_failures_widen_it(trials, data):
     seen = data.draw(st.integers(0, trials - 1))

@@ -112,6 +112,7 @@ def counted(of: type) -> Iterator[str]:
                 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
 def test_every_expected_figure_is_counted(scenario, name):
     assert name in of_the_fault(scenario) | of_the_ledger()

@@ -1,5 +1,6 @@
-"""Every drill on a Redis and on a Valkey, with one seed: short, and the same each time.
+"""Drills with one seed: short, and the same each time.
 
+CI runs one of each family. THOROUGH=1 runs every drill on a Redis and on a Valkey, and
 `make drill-record ARGS=--others` runs every drill on every server.
 """
 
@@ -42,6 +43,8 @@ ENDS_WITHIN = 300
 EXIT_STATUS = {"pass": 0, "fail": 1, "unknown": 3}
 
 DRILLS = [one.name for one in batches.local() if one.name not in ELSEWHERE]
+
+IN_CI = ("bit-flip", "disk-full", "failover", "partition", "power-cut", "spotahome-297")
 
 
 def rows(drill: str) -> Sequence[Row]:
@@ -120,8 +123,10 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     assert {*cases} == {*matrix.ROWS}
     assert min(cases.values()) >= 10
     assert all(map(rows, DRILLS))
+    assert {*IN_CI} <= {*DRILLS}
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.timeout(len(SEEDS) * ENDS_WITHIN + 60)
 @pytest.mark.parametrize(
@@ -129,7 +134,8 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     [
         pytest.param(
             drill, row, id=f"{drill}-{row}",
-            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"{drill} {row}")],
+            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"{drill} {row}")]
+            + ([] if drill in IN_CI else [pytest.mark.thorough]),
         )
         for drill in DRILLS
         for row in rows(drill)

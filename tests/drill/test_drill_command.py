@@ -96,6 +96,7 @@ def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
     assert told["again"].startswith("sturdis drill run ")
 
 
+@pytest.mark.slow
 def test_injects_no_fault_without_a_steady_state(tmp_path):
     never = "load: {rate: 1}\nsteady: {acknowledged: 1000000, within: 0.1}\n"
     text = QUICK.replace("load: null\n", never)
@@ -107,6 +108,7 @@ def test_injects_no_fault_without_a_steady_state(tmp_path):
     assert parts == [PhaseName.STEADY]
 
 
+@pytest.mark.slow
 def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     rare = "load: {rate: 20}\nsteady: {again: 1000}\nserves_again_within: 1\n"
     text = QUICK.replace("load: null\n", rare)
@@ -141,6 +143,7 @@ def lives(step: EndProcess | ResumeProcess) -> bool:
     return journal.started(step.pid) == step.started
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("numbers", "statuses"),
     [
@@ -246,6 +249,7 @@ def test_list_shows_missing_capabilities(tmp_path):
     assert "power-cut" in drill("list", "--server", "embedded").stdout
 
 
+@pytest.mark.slow
 def test_non_root_user_lacks_the_disk_capability():
     answer = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
     by_name = {one["name"]: one["lacking"] for one in json.loads(answer.stdout)["drills"]}

@@ -30,6 +30,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_every_record_of_a_run_has_version_1():
     ran = drill("run", "kill-9", "--rounds", "1", "--server", "embedded", "--seed", "1")

@@ -20,6 +20,7 @@ KEPT, LOST = (f"00000000-0000-4000-8000-00000000000{number}" for number in (1, 2
 NOWHERE = ("REPLICAOF", "127.0.0.1", 1)
 
 
+@pytest.mark.slow
 def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
     with faulty(tmp_path, fault_options.Failover(), "embedded") as fault:
         assert isinstance(fault, FailoverFault)
@@ -47,6 +48,7 @@ def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 
 
+@pytest.mark.slow
 def test_does_not_pass_when_servers_lack_the_drills_settings():
     drill = scenario_files.find("failover")
     assert not LocalTarget("embedded").lacking(drill)

@@ -38,8 +38,10 @@ def broken(fault, number=1):
     return fault.inject(number), fault.undo(number, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("options", [TornTail(most=300), NulTail(over=300)], ids=["torn", "nul"])
+@pytest.mark.in_turns
 def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
     with faulty(tmp_path, options, server, seed=4) as fault:
         made = add(fault.rig)
@@ -84,7 +86,9 @@ def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
     assert refused.value.code == "drill.not_served"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.in_turns
 def test_flipped_frame_bit_is_corrected(server, tmp_path):
     with faulty(tmp_path, BitFlip(), server, seed=5) as fault:
         made = add(fault.rig)
@@ -119,6 +123,7 @@ def test_only_errors_about_damage_count_as_reported(code, why, speaks):
     assert files.is_about_damage(kind(code, "x", why=why, do="x")) is speaks
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_flipped_frame_bit_is_reported_or_harmless(tmp_path):
     with faulty(tmp_path, BitFlips(trials=60), REDIS_7) as fault:
@@ -141,6 +146,7 @@ def test_on_an_empty_volume_a_server_starts_empty(tmp_path):
         assert fault.rig.call("GET", "id") is None
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_the_command_reproduces_the_loss_that_the_guard_prevents():
     asked = ("drill", "run", "torn-multi", "--server", REDIS_7, "--no-guard")

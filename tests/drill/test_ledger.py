@@ -34,6 +34,7 @@ def uuids(left: Drill, kind: type[Acknowledged | Done | Intent]) -> set[str]:
     return {event.uuid for event in left.events if isinstance(event, kind)}
 
 
+@pytest.mark.slow
 @given(drills)
 def test_every_acknowledged_job_has_exactly_one_fate(left):
     entries = account(left).entries
@@ -42,6 +43,7 @@ def test_every_acknowledged_job_has_exactly_one_fate(left):
     assert sum(account(left).fates.values()) == len(entries)
 
 
+@pytest.mark.slow
 @given(drills)
 def test_every_add_is_acknowledged_refused_or_in_doubt(left):
     told = account(left)
@@ -49,6 +51,7 @@ def test_every_add_is_acknowledged_refused_or_in_doubt(left):
     assert told.asked == len(told.entries) + told.unpromised.in_doubt + told.unpromised.rejected
 
 
+@pytest.mark.slow
 @given(drills)
 def test_job_is_lost_if_neither_done_nor_in_redis(left):
     there = uuids(left, Done) | {job.uuid for job in left.survey.jobs}
@@ -56,6 +59,7 @@ def test_job_is_lost_if_neither_done_nor_in_redis(left):
     assert lost == uuids(left, Acknowledged) - there
 
 
+@pytest.mark.slow
 @given(drills, st.randoms(use_true_random=False))
 def test_ledger_ignores_event_order_and_repeats(left, random):
     again = [*left.events, *left.events]
@@ -63,6 +67,7 @@ def test_ledger_ignores_event_order_and_repeats(left, random):
     assert ledger.account(again, left.survey) == account(left)
 
 
+@pytest.mark.slow
 @given(drills)
 def test_job_without_any_trace_is_lost(left):
     for entry in account(left).entries:
@@ -78,6 +83,7 @@ def test_job_without_any_trace_is_lost(left):
         assert entry.uuid in {one.uuid for one in now.of(Fate.LOST)}
 
 
+@pytest.mark.slow
 @given(drills)
 def test_done_event_marks_a_job_processed(left):
     for entry in account(left).entries:

@@ -163,6 +163,7 @@ def test_a_drill_without_acknowledged_jobs_proves_nothing():
     assert judged(told).verdict is Verdict.UNKNOWN
 
 
+@pytest.mark.slow
 @given(drills)
 def test_pass_requires_every_loss_to_be_excused(left):
     told = ledger.account(left.events, left.survey)

@@ -42,10 +42,10 @@ languages = pytest.mark.parametrize("language", [PYTHON, NODE])
 pairs = pytest.mark.parametrize(
     ("producer", "worker"),
     [
-        pytest.param("python", "python"),
+        pytest.param("python", "python", marks=pytest.mark.thorough),
         pytest.param("python", "node", marks=pytest.mark.tier("node")),
         pytest.param("node", "python", marks=pytest.mark.tier("node")),
-        pytest.param("node", "node", marks=pytest.mark.tier("node")),
+        pytest.param("node", "node", marks=[pytest.mark.tier("node"), pytest.mark.thorough]),
     ],
 )
 
@@ -69,6 +69,7 @@ def address(server):
     return Address(LOOPBACK, server.port)
 
 
+@pytest.mark.slow
 @pairs
 def test_each_language_processes_jobs_of_the_other(producer, worker, server, address, tmp_path):
     log = tmp_path / "log"
@@ -91,6 +92,7 @@ def test_each_language_processes_jobs_of_the_other(producer, worker, server, add
     assert (told.parents_early, told.delayed_early, told.strangers) == ((), (), ())
 
 
+@pytest.mark.slow
 @languages
 def test_seed_determines_the_added_jobs(language, server, tmp_path):
     log = tmp_path / "log"
@@ -111,6 +113,7 @@ def test_seed_determines_the_added_jobs(language, server, tmp_path):
     assert children == dict.fromkeys(flows, loads.CHILDREN)
 
 
+@pytest.mark.slow
 @languages
 def test_planned_retries_are_not_duplicates(language, server, address, tmp_path):
     log = tmp_path / "log"
@@ -127,6 +130,7 @@ def test_planned_retries_are_not_duplicates(language, server, address, tmp_path)
     assert (told.fates, told.duplicates) == ({Fate.PROCESSED: told.asked}, {})
 
 
+@pytest.mark.slow
 @languages
 def test_oom_rejection_is_definite_and_stores_nothing(language, server, address, tmp_path):
     log = tmp_path / "log"
@@ -142,6 +146,7 @@ def test_oom_rejection_is_definite_and_stores_nothing(language, server, address,
     assert told.unpromised == Unpromised(0, 0, told.asked, 0)
 
 
+@pytest.mark.slow
 @languages
 def test_unanswered_adds_are_in_doubt(language, server, tmp_path):
     log = tmp_path / "log"
@@ -158,6 +163,7 @@ def test_unanswered_adds_are_in_doubt(language, server, tmp_path):
     assert {event.reason for event in doubts} == {"never settled"}
 
 
+@pytest.mark.slow
 @languages
 def test_killed_load_has_logged_every_add_and_completion(language, server, address, tmp_path):
     log = tmp_path / "log"
@@ -170,6 +176,7 @@ def test_killed_load_has_logged_every_add_and_completion(language, server, addre
     assert told.fates[Fate.PROCESSED] >= 50
 
 
+@pytest.mark.slow
 @pytest.mark.tier("compiler")
 @languages
 def test_log_is_synced_before_each_add_and_completion(language, server, address, tmp_path):
@@ -206,6 +213,7 @@ def times_in_redis(server: Server, job_id: str, uuid: str) -> tuple[int, int]:
     raise AssertionError(f"no job {job_id} with {uuid}")
 
 
+@pytest.mark.slow
 @languages
 def test_load_exits_when_its_parent_dies(language, server, tmp_path):
     with load(server, tmp_path / "log", language) as adds:
@@ -213,6 +221,7 @@ def test_load_exits_when_its_parent_dies(language, server, tmp_path):
     assert adds.status == 0
 
 
+@pytest.mark.slow
 @languages
 @pytest.mark.tier("redis-server")
 def test_a_load_reaches_a_server_over_tls(language, tmp_path):
@@ -224,6 +233,7 @@ def test_a_load_reaches_a_server_over_tls(language, tmp_path):
             wait_for_events(log, Done, 5)
 
 
+@pytest.mark.slow
 @languages
 def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
     log, socket = tmp_path / "log", str(tmp_path / "socket")
@@ -234,6 +244,7 @@ def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
         wait_for_events(log, Done, 5)
 
 
+@pytest.mark.slow
 @languages
 def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
     log, word = tmp_path / "log", "not-to-be-seen"
@@ -248,6 +259,7 @@ def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
     assert all(word not in path.read_text() for path in log.iterdir())
 
 
+@pytest.mark.slow
 @languages
 def test_a_load_that_cannot_write_its_log_says_why(language, server, tmp_path):
     log = tmp_path / "log"
@@ -266,6 +278,7 @@ def test_missing_bullmq_gets_an_install_hint(tmp_path):
     assert "npm install bullmq" in failed.value.do
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", [PYTHON, NODE])
 def test_end_command_stops_the_load_like_eof(language, server, tmp_path):
     wanted = msgspec.json.encode(plan(server, tmp_path, language)) + b"\n"

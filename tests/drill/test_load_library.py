@@ -6,6 +6,8 @@ import subprocess
 import sys
 from base64 import b64decode
 
+import pytest
+
 from sturdis.drill.cluster import load_pods
 
 LIST = """
@@ -16,6 +18,7 @@ print(json.dumps([path.partition("library.zip/sturdis/")[2] for path in loaded])
 """
 
 
+@pytest.mark.slow
 def test_pod_library_has_all_imports_of_the_python_load(tmp_path):
     packed = load_pods.programs_config_map("name", "namespace", {})["binaryData"]
     library = tmp_path / load_pods.LIBRARY

@@ -8,6 +8,7 @@ from tests.drill.rigs import faulty, figure
 pytestmark = pytest.mark.tier("embedded")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("memory-limit")
 @pytest.mark.parametrize("maxmemory", [None, "0"], ids=["ours", "none"])
 def test_maxmemory_prevents_the_oom_kill(maxmemory, tmp_path):

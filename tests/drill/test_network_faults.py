@@ -191,6 +191,7 @@ def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
         assert figure(fault, "silent_connections") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("in_storm", "unserved"), [(True, 0), (False, 1)])
 def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved):
     storm = ClientStorm(files=64, more=5, seconds=0.2)

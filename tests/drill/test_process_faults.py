@@ -85,6 +85,7 @@ def due(writer: Writer, killed: Killed) -> int:
     return writer.older_than(killed.at / 1000 - HELD_BACK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", Moment)
 def test_kill_on_a_fast_disk_loses_nothing(moment, tmp_path):
     with faulty(tmp_path, fault_options.Kill(moment=moment), "embedded") as fault:
@@ -137,6 +138,7 @@ def test_frozen_server_resumes(tmp_path):
         assert kept(fault.rig) == writer.last
 
 
+@pytest.mark.slow
 @preloaded
 def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
     lost = []
@@ -158,6 +160,7 @@ def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
     assert any(lost)
 
 
+@pytest.mark.slow
 @preloaded
 def test_power_cut_without_fsync_loses_more_than_the_window(tmp_path):
     never = {"appendfsync": "no"}
@@ -171,6 +174,7 @@ def test_power_cut_without_fsync_loses_more_than_the_window(tmp_path):
         assert kept(fault.rig) < writer.older_than(killed.at / 1000 - 2)
 
 
+@pytest.mark.slow
 @preloaded
 def test_unloadable_files_after_a_power_cut_in_a_rewrite_are_repaired(tmp_path):
     options = fault_options.PowerCut(moment=Moment.REWRITE)
@@ -189,6 +193,7 @@ def test_unloadable_files_after_a_power_cut_in_a_rewrite_are_repaired(tmp_path):
     assert (figures["longest_fsync"] or 0) < 10  # nothing that a kill ended is still counted
 
 
+@pytest.mark.slow
 @preloaded
 def test_kill_during_slow_fsync_loses_buffered_writes(tmp_path):
     options = fault_options.SlowFsync(least=2.2, most=2.5)  # a server writes all the same after 2 s
@@ -210,6 +215,7 @@ def test_kill_during_slow_fsync_loses_buffered_writes(tmp_path):
     assert longest >= 2.2
 
 
+@pytest.mark.slow
 @preloaded
 @pytest.mark.parametrize("number", [1, 2])
 def test_writes_resume_after_failed_fsyncs_and_survive_a_kill(number, tmp_path):
@@ -229,6 +235,7 @@ def test_writes_resume_after_failed_fsyncs_and_survive_a_kill(number, tmp_path):
 INCR = len("*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n")
 
 
+@pytest.mark.slow
 @as_root
 def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
     with faulty(tmp_path, fault_options.DiskFull(), "embedded") as fault:
@@ -248,6 +255,7 @@ def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
         assert fault.rig.call("HGET", "bull:q:1", "data")
 
 
+@pytest.mark.slow
 @as_root
 def test_repair_removes_zeros_of_a_short_write_after_a_rewrite(tmp_path):
     with (
@@ -288,6 +296,7 @@ def test_rewrite_on_a_full_disk_keeps_old_files_valid(tmp_path):
         assert [figures[name] for name in names] == [0, 0, 0, 0]
 
 
+@pytest.mark.slow
 @preloaded
 def test_clock_set_back_stops_automatic_fsyncs(tmp_path):
     with faulty(tmp_path, fault_options.ClockStep(), "embedded") as fault:

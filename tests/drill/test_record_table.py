@@ -93,6 +93,7 @@ BATCHES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(BATCHES))
 def test_log_returns_the_latest_of_each_batch(some):
     read = results.decode(map(results.encode, some))
@@ -100,6 +101,7 @@ def test_log_returns_the_latest_of_each_batch(some):
     assert len(read) == len({one.key for one in some})
 
 
+@pytest.mark.slow
 @given(st.lists(BATCHES, min_size=1), st.data())
 def test_truncated_log_keeps_complete_lines(some, data):
     whole = b"".join(map(results.encode, some))

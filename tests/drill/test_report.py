@@ -69,6 +69,7 @@ def test_the_time_line_counts_in_steps_of_100_ms():
     assert report.buckets[13].done == 1
 
 
+@pytest.mark.slow
 @given(drills.drills)
 def test_timeline_counts_each_event_once(drill):
     report = drill_report.report(RUN, drill.events, drill.survey, "/runs/x")

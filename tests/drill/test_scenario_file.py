@@ -112,6 +112,7 @@ NUMBERS = [
 """What stands before and behind each number that a file may give."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [".nan", ".inf", "-1", "1.0e+18", "1000000000000000000"])
 @pytest.mark.parametrize(("before", "behind"), NUMBERS, ids=[one for one, _rest in NUMBERS])
 def test_each_number_has_its_bounds(before, number, behind):

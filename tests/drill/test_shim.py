@@ -191,6 +191,7 @@ def test_renames_are_revertible_until_the_folder_is_synced(preloaded):
     assert [path.name for path in (preloaded.data.parent / "shim").iterdir()] == ["shim"]
 
 
+@pytest.mark.slow
 def test_power_cut_reverts_renames_in_order(tmp_path):
     found = set()
     for seed in range(25):
@@ -214,6 +215,7 @@ def test_power_cut_reverts_renames_in_order(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
     sizes, zeros = set(), 0
     for seed in range(12):
@@ -265,6 +267,7 @@ def test_second_power_cut_loses_nothing_more(preloaded):
     assert [path.read_bytes() for path in (preloaded.data / PARTS).iterdir()] == left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_shim_loads_in_every_server(server, tmp_path):
     with rigged(tmp_path, RigPlan(server=server, preload=True)) as rig:

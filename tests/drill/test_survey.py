@@ -88,6 +88,7 @@ else redis.call('LREM', KEYS[2], 0, 'a'); redis.call('ZADD', KEYS[1], 1, 'a') en
 """
 
 
+@pytest.mark.slow
 def test_counts_job_that_moves_during_the_survey(server, address):
     server.call("ZADD", f"{KEY}:delayed", 1, "a")
     done = threading.Event()

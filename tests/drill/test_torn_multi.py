@@ -60,6 +60,7 @@ def cuts_of(some):
     return [*cuts, *(cut + bytes(NULS) for cut in cuts[::8])]
 
 
+@pytest.mark.slow
 def test_torn_multi_with_the_guard_no_later_write_is_lost(server, written, tell):
     some, home = written(server)
     whole = some.increment[: inside(some).start - 1]
@@ -81,6 +82,7 @@ def lost_of(cuts, trial):
     return [len(torn_there) for torn_there in cuts if not keeps_later_writes(trial(torn_there))]
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.tier("dash")
 def test_torn_multi_with_the_start_script_no_later_write_is_lost(server, written, tell, tmp_path):
@@ -99,6 +101,7 @@ def test_torn_multi_with_the_start_script_no_later_write_is_lost(server, written
     assert not lost
 
 
+@pytest.mark.slow
 def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, tell):
     some, home = written(server)
     cuts = cuts_of(some)[:88:11]
@@ -108,6 +111,7 @@ def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, tel
     assert bool(lost) is not mends_itself
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, tell):
     some, home = written(server)

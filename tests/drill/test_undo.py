@@ -41,6 +41,7 @@ def test_torn_last_line_is_ignored(order, cut):
     assert [one.number for one in undo.still_open(whole + torn)] == open_ones[::-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", [b"{nonsense\n", b"\xff\n", b"\n", b'{"entry":"noted"}\n'])
 @given(order=entries, place=st.integers(0, 8))
 def test_reports_invalid_line_and_reads_the_rest(garbage, order, place):

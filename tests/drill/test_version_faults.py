@@ -50,6 +50,7 @@ def test_counts_upgrade_that_fails_to_load(tmp_path):
     assert (figures["moved"], figures["not_loaded"]) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new", "old"),
     [(REDIS_8, REDIS_7), (VALKEY_8, REDIS_7), (VALKEY_9, VALKEY_8), (REDIS_8, VALKEY_9)],
@@ -88,6 +89,7 @@ def test_reports_missing_server_release(options, server, tmp_path):
     assert "looked at: " in lacking.value.why
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preamble", ["yes", "no"])
 @pytest.mark.parametrize(
     ("new", "old"),

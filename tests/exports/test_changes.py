@@ -117,6 +117,7 @@ STEPS = (
 )
 
 
+@pytest.mark.slow
 @node
 @pytest.mark.parametrize(("package", "seed"), [("bullmq", 1), ("bullmq-5", 2), ("bullmq-4", 3)])
 def test_incremental_export_equals_full_export_after_every_step(site, package, seed):
@@ -150,6 +151,7 @@ def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(site):
     site.compare()
 
 
+@pytest.mark.slow
 @node
 def test_export_under_load_misses_no_job_and_keeps_flows_consistent(site):
     with application(site) as app:
@@ -166,6 +168,7 @@ def test_export_under_load_misses_no_job_and_keeps_flows_consistent(site):
     site.compare()
 
 
+@pytest.mark.slow
 @node
 def test_bull_has_no_events_and_is_always_read(site):
     with application(site, "bull") as app:
@@ -175,6 +178,7 @@ def test_bull_has_no_events_and_is_always_read(site):
     site.compare()
 
 
+@pytest.mark.slow
 def test_command_count_follows_changes_and_matches_the_estimate(site):
     plant(site.server, "mails", 600)
     plant(site.server, "other", 5)

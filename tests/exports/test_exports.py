@@ -77,6 +77,7 @@ def exporting(site, **options):
         thread.join()
 
 
+@pytest.mark.slow
 def test_exports_work_with_a_read_only_user(site):
     plant(site.server, "mails", 3)
     refused = sturdis("archive", "run", "--max-loss", "10", site.url, site.address)
@@ -109,6 +110,7 @@ def test_exports_work_with_a_read_only_user(site):
     assert site.archive("status")["proof"]["jobs"] == 3
 
 
+@pytest.mark.slow
 def test_a_signal_ends_the_wait_for_a_silent_bucket(site):
     with socket.create_server((LOOPBACK, 0)) as silent:
         endpoint = buckets.S3Server(silent.getsockname()[1], Path()).environ()
@@ -118,6 +120,7 @@ def test_a_signal_ends_the_wait_for_a_silent_bucket(site):
             assert process.wait(timeout=40) == 0  # the request alone would take longer
 
 
+@pytest.mark.slow
 def test_the_advice_resumes_a_queue_of_another_database(site):
     plant(site.server, "mails", 2)
     site.server.call("SWAPDB", 0, 3)
@@ -128,6 +131,7 @@ def test_the_advice_resumes_a_queue_of_another_database(site):
     assert (waiting(site.server), is_paused(site.server)) == (["1", "2"], False)
 
 
+@pytest.mark.slow
 def test_rejects_unsupported_operations(site, tmp_path):
     plant(site.server, "mails", 3)
     site.export()
@@ -169,6 +173,7 @@ def test_events_identify_finished_jobs_after_a_drain(site, package):
     assert site.restore("--include-removed")["jobs"] == 1
 
 
+@pytest.mark.slow
 @node
 def test_detects_drain_although_the_queue_is_refilled(site):
     with application(site) as app:
@@ -194,6 +199,7 @@ def test_detects_drain_although_the_queue_is_refilled(site):
     assert not is_paused(site.server)
 
 
+@pytest.mark.slow
 @node
 @pytest.mark.parametrize("which", [("--queue", "mails"), ("--all-queues", "--only")], ids=" ".join)
 def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(site, which):
@@ -235,6 +241,7 @@ def test_comparison_export_restores_no_settings_and_may_be_damaged(site):
         assert site.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
 
 
+@pytest.mark.slow
 @node
 def test_jobs_lost_twice_are_restored_twice(site):
     with application(site) as app:
@@ -254,6 +261,7 @@ def test_jobs_lost_twice_are_restored_twice(site):
     assert is_paused(site.server)
 
 
+@pytest.mark.slow
 @node
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq"])
 def test_after_an_obliterate_the_queue_returns_paused(site, package):
@@ -286,6 +294,7 @@ def test_after_an_obliterate_the_queue_returns_paused(site, package):
     assert site.archive("prove")["jobs"] == before.jobs
 
 
+@pytest.mark.slow
 @node
 def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(site):
     with application(site) as app:
@@ -300,6 +309,7 @@ def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(site):
     assert not is_paused(site.server)
 
 
+@pytest.mark.slow
 @node
 def test_readded_deduplicated_job_is_not_duplicated(site):
     once = add(1, "{ deduplication: { id: 'once' } }")
@@ -311,6 +321,7 @@ def test_readded_deduplicated_job_is_not_duplicated(site):
     assert waiting(site.server) == ["2", "3"]
 
 
+@pytest.mark.slow
 @node
 def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(site):
     with application(site) as app:
@@ -323,6 +334,7 @@ def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(site):
     assert is_paused(site.server)
 
 
+@pytest.mark.slow
 @node
 def test_a_parent_gets_the_result_of_a_child_that_ran_since(site):
     child = "{ name: 'child', queueName: 'mails', opts: { removeOnComplete: true } }"
@@ -341,6 +353,7 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(site):
     assert [*values.values()] == ["done", "done"]
 
 
+@pytest.mark.slow
 def test_last_export_before_an_empty_restart_outlives_retention(site):
     plant(site.server, "mails", 20)
     site.export()
@@ -379,6 +392,7 @@ def test_nothing_is_pruned_without_a_retention_and_an_outage_is_survived(site):
     assert site.times()[0] == first
 
 
+@pytest.mark.slow
 def test_damage_fails_the_checks_and_stops_pruning(site):
     plant(site.server, "mails", 3)
     site.export()
@@ -423,6 +437,7 @@ def test_short_lived_queues_do_not_prevent_an_export(site):
     assert [(one.queue, one.jobs) for one in record.queues] == [("mails", 3)]
 
 
+@pytest.mark.slow
 def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
     with clustered(tmp_path, binaries.find_embedded()) as servers:
@@ -452,6 +467,7 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
     assert site.times() == (record.time_ms,)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("s3")
 def test_a_bucket_holds_exports(site, tmp_path):
     plant(site.server, "mails", 3)

@@ -75,6 +75,7 @@ ACCIDENTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["bull", "bullmq-4", "bullmq"], indirect=True)
 @pytest.mark.parametrize("accident", ["flush", *ACCIDENTS])
 def test_restores_new_jobs_but_not_finished_ones(server, site, app, accident):
@@ -97,6 +98,7 @@ def test_restores_new_jobs_but_not_finished_ones(server, site, app, accident):
         assert site.restore("--all-queues")["jobs"] == 0
 
 
+@pytest.mark.slow
 def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
     with start_server(tmp_path / "live", "--appendonly", "no") as first:
         site, port = Journaled(first.port, tmp_path / "store"), first.port
@@ -116,6 +118,7 @@ def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
                     assert site.losses() == []
 
 
+@pytest.mark.slow
 def test_restores_flows_schedulers_and_new_queues(server, site, app):
     app(add(1, queue="other"))
     with site.running():
@@ -134,6 +137,7 @@ def test_restores_flows_schedulers_and_new_queues(server, site, app):
     assert sturdis("queues", "check", site.url).returncode == 0
 
 
+@pytest.mark.slow
 def test_follows_worker_only_queue_from_its_first_job(server, site, app):
     server.call("SET", "bull:mails:stalled-check", 1)  # all that a worker leaves
     with site.running():
@@ -144,6 +148,7 @@ def test_follows_worker_only_queue_from_its_first_job(server, site, app):
     assert server.call("ZRANGE", "bull:mails:prioritized", 0, -1) == (b"1",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["bull", "bullmq"], indirect=True)
 @pytest.mark.parametrize(("before", "after"), [("pause", "resume"), ("resume", "pause")])
 def test_restores_the_last_pause_state(server, site, app, before, after):
@@ -156,6 +161,7 @@ def test_restores_the_last_pause_state(server, site, app, before, after):
     assert app("return queue('mails').isPaused()") == (after == "pause")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
 def test_bull_queue_keeps_its_format_after_a_flush(server, site, app):
     app(add(1, LATER))
@@ -170,6 +176,7 @@ def test_bull_queue_keeps_its_format_after_a_flush(server, site, app):
     assert site.restore("--all-queues")["since_export"][0]["paused"]
 
 
+@pytest.mark.slow
 def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_path):
     app(add(3, LATER))
     with site.running():
@@ -182,6 +189,7 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_pat
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 
 
+@pytest.mark.slow
 def test_removal_by_the_application_is_not_a_loss(server, site, app):
     app(add(3, LATER) + add(2) + "await schedule('mails', 3600000);")
     with site.running():
@@ -200,6 +208,7 @@ def test_removal_by_the_application_is_not_a_loss(server, site, app):
     assert site.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
 
 
+@pytest.mark.slow
 def test_burst_records_a_gap_and_triggers_an_export(server, site, app):
     app(add(1, LATER))
     server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 100)
@@ -216,6 +225,7 @@ def test_burst_records_a_gap_and_triggers_an_export(server, site, app):
         assert site.restore("--all-queues")["jobs"] == 2001
 
 
+@pytest.mark.slow
 def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, site, app):
     app(add(2) + add(1, LATER))
     with site.running():
@@ -228,6 +238,7 @@ def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, site, app
     assert (done["jobs"], done["since_export"][0]["paused"]) == (3, True)
 
 
+@pytest.mark.slow
 def test_a_new_archiver_continues_where_the_last_ended(server, site, app):
     app(add(4))
     with site.running():
@@ -239,6 +250,7 @@ def test_a_new_archiver_continues_where_the_last_ended(server, site, app):
     assert numbers(app) == [4]
 
 
+@pytest.mark.slow
 def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(site, app):
     app(add(1))
     with site.running():
@@ -251,6 +263,7 @@ def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(site, app):
     assert "new jobs were deleted before they were read" in note
 
 
+@pytest.mark.slow
 def test_finished_job_restored_under_a_used_id_is_not_lost_again(server, site, app):
     app(add(3))
     with site.running():
@@ -274,6 +287,7 @@ class StoreWithoutExports(FolderStore):
         super().upload(name, chunks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", ["free", "taken"])
 def test_flush_after_a_restore_loses_only_unfinished_jobs(server, site, app, ids):
     app(add(5))
@@ -295,6 +309,7 @@ def test_flush_after_a_restore_loses_only_unfinished_jobs(server, site, app, ids
     assert numbers(app) == expected
 
 
+@pytest.mark.slow
 def test_an_undone_loss_stays_undone_after_the_next_flush(server, site, app):
     app(add(2))
     with site.running():
@@ -309,6 +324,7 @@ def test_an_undone_loss_stays_undone_after_the_next_flush(server, site, app):
         assert site.losses() == [("flush", 1)]
 
 
+@pytest.mark.slow
 def test_reports_eviction(tmp_path):
     with start_server(tmp_path / "live") as server, node_application(server.port) as app:
         site = Journaled(server.port, tmp_path / "store")
@@ -324,6 +340,7 @@ def test_reports_eviction(tmp_path):
         assert numbers(app) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", ["export", "segment"])
 def test_damage_to_the_newest_objects_loses_no_older_job(server, site, app, damaged):
     app(add(3, LATER))
@@ -354,6 +371,7 @@ class StoreThatFails(FolderStore):
         super().create(name, content)
 
 
+@pytest.mark.slow
 def test_journal_catches_up_after_a_store_outage(server, site, app):
     app(add(1, LATER))
     store = StoreThatFails(site.address)
@@ -377,6 +395,7 @@ def test_a_user_without_xread_still_gets_exports(server, site, app):
         assert not site.newest().is_journaled
 
 
+@pytest.mark.slow
 def test_a_redis_cluster_is_followed(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
     with clustered(tmp_path, binaries.find_embedded()) as servers:
@@ -399,6 +418,7 @@ def test_a_redis_cluster_is_followed(tmp_path):
                 assert site.restore("--all-queues")["jobs"] == 8
 
 
+@pytest.mark.slow
 def test_the_stand_in_for_dragonfly_is_followed(tmp_path):
     with dragonfly.with_backend(tmp_path / "live") as (address, backend):
         site = Journaled(backend.port, tmp_path / "store", address)
@@ -425,6 +445,7 @@ def run_until_stored(*words):
     return process.returncode, events
 
 
+@pytest.mark.slow
 def test_a_server_without_replication_gets_exports_only_in_a_new_store(server, site, app, tmp_path):
     app(add(1))
     for _start in range(2):
@@ -457,6 +478,7 @@ def test_a_server_without_replication_gets_exports_only_in_a_new_store(server, s
     assert not (stream / "sturdis-exports.json").exists()
 
 
+@pytest.mark.slow
 def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
     fast = ("--repl-diskless-sync-delay", "0")
     with ExitStack() as stack:
@@ -483,6 +505,7 @@ def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
         assert numbers(app) == [1, 1, 2, 2]
 
 
+@pytest.mark.slow
 def test_with_a_key_the_journal_and_the_lost_jobs_are_encrypted(server, site, app, tmp_path):
     key = Key(tmp_path / "key")
     site.store = open_store(site.address, [str(key.path)])

@@ -40,6 +40,7 @@ def restore_as_old(site, *options):
     return json.loads(answer.stdout)
 
 
+@pytest.mark.slow
 def test_an_old_drain_is_found(site):
     site.app(add("mails", 3, LATER))
     record = site.export()
@@ -49,6 +50,7 @@ def test_an_old_drain_is_found(site):
     assert restore_as_old(site, "--all-queues")["jobs"] == 3
 
 
+@pytest.mark.slow
 def test_a_drain_is_found_although_the_events_are_trimmed(site):
     site.app(add("mails", 12, LATER))
     before = site.export()
@@ -61,6 +63,7 @@ def test_a_drain_is_found_although_the_events_are_trimmed(site):
     assert (done["jobs"], site.unfinished("mails"), done["may_have_run"]) == (12, 12, [])
 
 
+@pytest.mark.slow
 def test_a_rollback_is_found_although_more_jobs_were_added(site):
     site.app(add("mails", 4, LATER))
     saved = site.save()

@@ -1,7 +1,6 @@
 """`render --as compose`: what Compose reads from the file, and its services on the test images."""
 
 import json
-import os
 import re
 import shlex
 import shutil
@@ -60,6 +59,7 @@ def test_compose_uses_the_kubernetes_configuration(tmp_path):
     assert printed.stdout == (tmp_path / "compose.yaml").read_text()
 
 
+@pytest.mark.slow
 def test_passwords_are_required_variables_and_allow_publishing(tmp_path):
     render(tmp_path, ARCHIVED)
     assert "set it in .env" in compose_config(tmp_path).stderr
@@ -131,6 +131,7 @@ def test_a_shadowed_file_is_named(tmp_path):
     assert "instead of docker-compose.yml" in render(tmp_path, {}).stderr
 
 
+@pytest.mark.slow
 def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
     render(tmp_path, ARCHIVED, **VARIABLES)
     for script in ("start", "restore"):
@@ -183,6 +184,7 @@ def start_bucket(docker):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.tier("sandbox")
 @pytest.mark.tier("s3")
 def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
@@ -223,29 +225,29 @@ def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
         assert waiting(docker) == 301
 
 
-if os.environ.get("THOROUGH"):  # needs root, podman, runc and catatonit: docs/compose.md
+@pytest.mark.thorough
+@pytest.mark.tier("podman")
+def test_under_podman_the_jobs_survive_a_kill_and_down_and_up(tmp_path):
+    render(tmp_path, CLOSED | {"engine": ARCHIVED["engine"]}, **VARIABLES)
+    model = project(tmp_path)
+    server = model["services"]["redis"]["container_name"]
+    with podman.engine(tmp_path, {one["image"] for one in model["services"].values()}) as host:
+        host.compose("up", "--detach")
+        host.await_healthy(server)
+        assert waiting(host, add=300) == 300  # through the published port
 
-    def test_under_podman_the_jobs_survive_a_kill_and_down_and_up(tmp_path):
-        render(tmp_path, CLOSED | {"engine": ARCHIVED["engine"]}, **VARIABLES)
-        model = project(tmp_path)
-        server = model["services"]["redis"]["container_name"]
-        with podman.engine(tmp_path, {one["image"] for one in model["services"].values()}) as host:
-            host.compose("up", "--detach")
-            host.await_healthy(server)
-            assert waiting(host, add=300) == 300  # through the published port
+        host.compose("kill", "redis")
+        host.compose("start", "redis")  # the same container, with its mount points
+        host.await_healthy(server)
+        assert waiting(host, add=1) == 301
 
-            host.compose("kill", "redis")
-            host.compose("start", "redis")  # the same container, with its mount points
-            host.await_healthy(server)
-            assert waiting(host, add=1) == 301
-
-            host.compose("kill", "redis")
-            host.compose("down")
-            assert host.compose("ps", "--all", "--quiet") == ""
-            host.compose("up", "--detach")
-            host.await_healthy(server)
-            assert waiting(host) == 301
-            assert len(host.compose("ps", "--quiet").split()) == len(model["services"])
+        host.compose("kill", "redis")
+        host.compose("down")
+        assert host.compose("ps", "--all", "--quiet") == ""
+        host.compose("up", "--detach")
+        host.await_healthy(server)
+        assert waiting(host) == 301
+        assert len(host.compose("ps", "--quiet").split()) == len(model["services"])
 
 
 def undo_a_flush(docker, model):
@@ -271,6 +273,7 @@ def undo_a_flush(docker, model):
     tools(*restore, "--no-pause", "--yes")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("sandbox")
 def test_the_jobs_survive_both_changes_of_profile(tmp_path):
     spec = CLOSED | {"engine": ARCHIVED["engine"]}

@@ -18,6 +18,7 @@ dependencies: [{name: redis, version: 1.x.x, repository: "file://../redis"}]
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["environments: {}", ENVIRONMENTS_DIFFER], ids=["base", "many"])
 def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
     file = specfile.read(text, source="sturdis.yaml")
@@ -32,6 +33,7 @@ def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
         assert by_name(yaml.safe_load_all(made.stdout)) == by_name(map(objects.for_helm, kept))
 
 
+@pytest.mark.slow
 def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
     write(chart.chart(specfile.read("", source="sturdis.yaml")), tmp_path)
     checked = helm("lint", "--strict", tmp_path / "charts/redis")
@@ -49,6 +51,7 @@ def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
     assert 'there is no environment "prdo"; there are: stage, prod' in refused.stderr
 
 
+@pytest.mark.slow
 def test_release_in_another_namespace_works_with_a_note(tmp_path):
     text = "namespace: queues"
     write(chart.chart(specfile.read(text, source="sturdis.yaml")), tmp_path)

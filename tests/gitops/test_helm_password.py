@@ -45,6 +45,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "values", "held", "refusal"), CASES.values(), ids=CASES)
 def test_removing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
     write(chart.chart(read(text)), tmp_path)

@@ -133,6 +133,7 @@ def test_every_value_is_tried():
     assert set(CHOICES) == set(values.KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SPECS)
 def test_helm_matches_render(name, charts):
     data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
@@ -145,6 +146,7 @@ def test_helm_matches_render(name, charts):
         assert installed(template(charts[name], given)) == rendered(SPECS[name], given), given
 
 
+@pytest.mark.slow
 def test_values_on_the_command_line_take_effect(charts):
     typed = "memory.limit=4Gi,access.passwordSecret=auth,storage.size=50Gi,storage.class=,pod.cpu=2"
     meant = {
@@ -156,6 +158,7 @@ def test_values_on_the_command_line_take_effect(charts):
     assert "maxmemory 2576980377" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given"),
     [
@@ -188,6 +191,7 @@ def test_the_chart_refuses_what_the_spec_refuses(name, given, charts):
     assert next(iter(given)).rpartition(".")[2] in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [
@@ -206,6 +210,7 @@ def test_no_value_is_accepted_and_ignored(given, charts):
     assert next(iter(given)).rpartition(".")[2] in done.stderr
 
 
+@pytest.mark.slow
 def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     parent = tmp_path / "shop"
     for name in ("sentinel", "everything"):
@@ -216,6 +221,7 @@ def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     assert installed(done) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
 
 
+@pytest.mark.slow
 def test_reads_spec_back_from_an_installed_release(tmp_path):
     file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
     write(chart.chart(file), tmp_path)

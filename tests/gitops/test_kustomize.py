@@ -40,6 +40,7 @@ def check(file: SpecFile, root: Path) -> None:
         assert by_name(composed(below / folder)) == by_name(ours), folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     ["", ENVIRONMENTS_DIFFER, PLAIN, PLAIN_STAGE],
@@ -49,6 +50,7 @@ def test_kustomize_matches_render(text, tmp_path):
     check(specfile.read(text, source="sturdis.yaml"), tmp_path)
 
 
+@pytest.mark.slow
 @given(file=valid_specs.files())
 @settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_kustomize_matches_render_for_any_spec(file, tmp_path_factory):

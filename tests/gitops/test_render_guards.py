@@ -25,6 +25,7 @@ def written():
     return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_stranding_data_requires_confirmation(render):
     assert render({}).returncode == 0
     before = written()
@@ -43,18 +44,21 @@ def test_stranding_data_requires_confirmation(render):
     assert render({"name": "jobs"}, "--check").returncode == 0
 
 
+@pytest.mark.slow
 def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
     assert render({}).returncode == 0
     assert render({"name": "two"}, file="two.yaml").returncode == 0
     assert render({}, "--check", file="moved.yaml").returncode == 0
 
 
+@pytest.mark.slow
 def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
     refused = render({"environments": {}})
     assert (refused.returncode, "the claim old" in refused.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
     old = {"engine": {"image": "redis:6.2.14"}}
     assert "will refuse to start" in render(old | ARCHIVED, "--env", "stage").stderr
@@ -65,6 +69,7 @@ def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
     assert "no way back" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_chart_warns_of_a_narrower_network_policy(home):
     (home / "sturdis.yaml").write_text("access: {networkPolicy: true}")
     sturdis("render", "--helm", "-o", "out")
@@ -76,6 +81,7 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
     assert "gets narrower" in sturdis("render", "--helm", "-o", "out", "--check").stderr
 
 
+@pytest.mark.slow
 def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render):
     plain = {"profile": "plain"}
     assert render({"topology": "sentinel"}).returncode == 0

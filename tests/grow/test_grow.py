@@ -62,6 +62,7 @@ def test_equivalent_quantity_is_the_same_size():
     assert decided(WANTED, world.facts).is_done
 
 
+@pytest.mark.slow
 @given(
     capacity=st.sampled_from(["5Gi", "10Gi"]),
     storage_steps=st.integers(0, 3),

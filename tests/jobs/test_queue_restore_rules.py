@@ -43,6 +43,7 @@ def answer(link, file, *options, status=0):
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_the_plan_counts_what_will_change(link, tmp_path):
     add(link, 1, 2, 3)
     link.call("SET", "bull:mails:id", 3)
@@ -218,6 +219,7 @@ def test_restores_expiries_that_have_not_passed(link, tmp_path):
     assert link.call("PTTL", "bull:mails:1:logs") == -1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 11])
 def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
     chance = random.Random(seed)  # noqa: S311
@@ -279,6 +281,7 @@ class Refusing(Link):
         return super().call_all(commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["search", "head", "stage", "replace"])
 def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
     for writes in range(100):

@@ -228,6 +228,7 @@ STATUSES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(
     statuses=st.lists(STATUSES, max_size=2),
     phase=st.sampled_from(["Pending", "Bound", "Lost"]),

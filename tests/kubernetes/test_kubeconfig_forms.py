@@ -245,6 +245,7 @@ def test_a_plugin_gets_the_cluster_info(api, configure, authority, tmp_path, cap
     }
 
 
+@pytest.mark.slow
 def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tmp_path):
     script = r'read code; answer "{\"token\":\"code-$code\"}"'
     program = "from sturdis.kubernetes.api import Cluster; from sturdis.manifests import POD, Ref;"

@@ -134,6 +134,7 @@ def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.tier("exporter")
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_values_match_redis_exporter(server_path, tmp_path):

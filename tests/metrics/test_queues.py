@@ -52,6 +52,7 @@ async def fill(url: str, prefix: str, name: str) -> dict[str, int]:
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_counts_match_python_bullmq(server):
     with running("--ephemeral", "--server", server) as up:
@@ -218,6 +219,7 @@ class SlowSearch(TcpProxy):
             time.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_queues_are_shown_while_the_first_search_is_under_way(tmp_path):
     with start_server(tmp_path / "data") as server, SlowSearch(server.port) as proxy:
@@ -239,6 +241,7 @@ def test_omits_the_test_queue_of_verify():
     assert {dict(labels)["queue"] for labels in ours.labelled("bullmq_job_count")} == {"mails"}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:

@@ -63,6 +63,7 @@ def test_a_hash_whose_last_expiry_has_passed_is_still_copied(tmp_path):
         assert new.call("HGETALL", "h") == (b"b", b"2")
 
 
+@pytest.mark.slow
 @pytest.mark.tier(REDIS_88.tier)
 def test_lists_all_incompatible_data_at_once(tmp_path):
     with (
@@ -96,6 +97,7 @@ def test_a_managed_redis_62_is_copied_with_its_consumer_groups(tmp_path):
 
 @pytest.mark.tier(REDIS_70.tier)
 @pytest.mark.tier(REDIS_88.tier)
+@pytest.mark.slow
 class TestTheWayBackToAnOlderRelease:
     @pytest.fixture
     def moved(self, tmp_path):
@@ -142,6 +144,7 @@ class TestTheWayBackToAnOlderRelease:
             assert "the key h in database 0 has different" in back.result(PATIENCE).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "queue", "refusal"),
     [
@@ -169,6 +172,7 @@ def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
             assert keys == [b"bull:{mails}:meta", NOTE_KEY.encode()]
 
 
+@pytest.mark.slow
 class TestDragonflyByItsStandIn:
     @pytest.fixture
     def servers(self, tmp_path):

@@ -38,10 +38,10 @@ pytestmark = pytest.mark.tier("embedded")
 ROWS = {str(row): row for row in matrix.ROWS}
 
 
-def pair(source: str, target: str, language: str):
+def pair(source: str, target: str, language: str, *more: pytest.MarkDecorator):
     """Let a test run where both servers and the client are there."""
     tiers = {ROWS[source].tier, ROWS[target].tier} | ({"node"} if language == "node" else set())
-    marks = [pytest.mark.tier(name) for name in tiers]
+    marks = [*map(pytest.mark.tier, tiers), *more]
     servers = ROWS[source].server, ROWS[target].server
     return pytest.param(*servers, language, marks=marks, id=f"{source}-{target}-{language}")
 
@@ -50,9 +50,9 @@ def pair(source: str, target: str, language: str):
     ("source", "target", "language"),
     [
         pair("redis-7.0", "valkey-9.1", "node"),
-        pair("redis-8.0", "valkey-9.1", "python"),
-        pair("valkey-8.1", "redis-8.0", "node"),
-        pair("valkey-9.1", "valkey-8.1", "python"),
+        pair("redis-8.0", "valkey-9.1", "python", pytest.mark.slow),
+        pair("valkey-8.1", "redis-8.0", "node", pytest.mark.slow),
+        pair("valkey-9.1", "valkey-8.1", "python", pytest.mark.slow),
     ],
 )
 def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, language, tmp_path):
@@ -77,6 +77,7 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
     assert (told.duplicates, told.done_twice) == ({}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "target", "language"),
     [
@@ -109,6 +110,7 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
     assert (told.duplicates, told.done_twice) == ({}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", ["source", "target"])
 def test_waits_for_server_frozen_before_the_sync(slow, tmp_path):
     """As a large source does that forks, or a target whose first DNS query is lost."""
@@ -128,6 +130,7 @@ def test_waits_for_server_frozen_before_the_sync(slow, tmp_path):
         assert new.call("LLEN", "bull:mails:wait") == 1
 
 
+@pytest.mark.slow
 def test_waits_for_source_frozen_while_clients_leave(tmp_path):
     with (
         start_server(tmp_path / "source", "--enable-debug-command", "yes", *AT_ONCE) as old,
@@ -158,6 +161,7 @@ MANAGED = tuple(
 """A server whose provider keeps these commands for itself."""
 
 
+@pytest.mark.slow
 def test_a_managed_server_is_copied_on_request(tmp_path):
     with (
         start_server(tmp_path / "source", *MANAGED) as old,
@@ -175,6 +179,7 @@ def test_a_managed_server_is_copied_on_request(tmp_path):
         assert add_job(new).startswith("READONLY")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
     older = ROWS["redis-7.0"].server
@@ -198,6 +203,7 @@ def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
         assert add_job(new).startswith("READONLY")
 
 
+@pytest.mark.slow
 def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with (
@@ -222,6 +228,7 @@ def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
         assert contents.lasting_keys(new.info("keyspace")) == {"db0": 1}
 
 
+@pytest.mark.slow
 def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with Link(Address(LOOPBACK, old.port)) as source:
@@ -262,6 +269,7 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
         assert (old.call("EXISTS", NOTE_KEY), new.call("FUNCTION", "LIST")) == (0, ())
 
 
+@pytest.mark.slow
 def test_clients_that_keep_their_address_are_forwarded(tmp_path):
     log, at = tmp_path / "log", tmp_path / "printed"
     with (
@@ -293,6 +301,7 @@ def forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Popen[by
     return subprocess.Popen(command, stdout=output)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
     authority = Authority(tmp_path / "authority")

@@ -181,6 +181,7 @@ def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
             process.kill()
 
 
+@pytest.mark.slow
 def test_rejects_source_that_cannot_buffer_writes(tmp_path):
     little = ("--client-output-buffer-limit", "replica 1 1 1", "--repl-backlog-size", "16384")
     slowly = ("--repl-diskless-sync", "no", "--rdb-key-save-delay", "2000")
@@ -217,6 +218,7 @@ def test_rejects_user_who_cannot_read_all_keys(tmp_path):
         assert migrate(old, new, "--abort").returncode == 0
 
 
+@pytest.mark.slow
 def test_detects_writes_to_the_target_during_the_copy(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("MSET", *(word for key in range(5_000) for word in (f"key:{key}", key)))
@@ -238,6 +240,7 @@ def test_detects_writes_to_the_target_during_the_copy(tmp_path):
             assert "error[migrate.clients]" in migrate(old, new, "--copy", "--wait", "0").stderr
 
 
+@pytest.mark.slow
 def test_ctrl_c_during_the_copy_reopens_the_source(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("MSET", *(word for key in range(40_000) for word in (f"key:{key}", key)))

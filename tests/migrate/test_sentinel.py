@@ -53,6 +53,7 @@ def replicas(group):
     return [group.with_password(Address(LOOPBACK, port)) for port in ports]
 
 
+@pytest.mark.slow
 def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_path):
     (old, group), log = servers, tmp_path / "log"
     sentinel = str(group.sentinels.addresses[1])
@@ -83,6 +84,7 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
     assert confirmed.returncode == 0, confirmed.stderr
 
 
+@pytest.mark.slow
 def test_killed_run_rolls_back_and_copy_works_both_ways(servers):
     old, group = servers
     command = ("migrate", "--from", url(old), "--to", str(group.master), "--yes")

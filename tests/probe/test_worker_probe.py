@@ -112,6 +112,7 @@ def test_unreachable_server_fails_only_a_strict_probe():
     assert sturdis("probe", "--strict", *target, "mails").returncode == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", [pytest.param("js", marks=pytest.mark.tier("node")), "python"])
 def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
     text = (ROOT / "docs/workers.md").read_text()

@@ -54,6 +54,7 @@ def server(tmp_path_factory):
         yield server
 
 
+@pytest.mark.slow
 def test_follows_sentinel_failover(tmp_path):
     with watched(tmp_path) as group:
         group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
@@ -64,6 +65,7 @@ def test_follows_sentinel_failover(tmp_path):
             wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
 
 
+@pytest.mark.slow
 def test_shows_queues_of_all_cluster_masters_or_refuses(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as servers:
         at, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
@@ -86,6 +88,7 @@ def test_shows_queues_read_only(server):
     assert meta == (b"version", b"bullmq:5.1.0"), "what the application wrote"
 
 
+@pytest.mark.slow
 def test_write_mode_can_pause_a_queue(server):
     with page_of(f"redis://{LOOPBACK}:{server.port}", "--write") as url:
         wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
@@ -99,6 +102,7 @@ def in_a_pod(redis: dict[str, Any], passwords: Path) -> dict[str, str]:
     return {**os.environ, "STURDIS_BOARD": json.dumps(settings)}
 
 
+@pytest.mark.slow
 def test_pod_requires_password_and_serves_under_its_path(server, tmp_path):
     (tmp_path / "page").write_text("right\n")
     redis = {"host": LOOPBACK, "port": server.port}
@@ -118,6 +122,7 @@ def test_pod_requires_password_and_serves_under_its_path(server, tmp_path):
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_exits_on_a_stale_server_password(tmp_path):
     with start_server(tmp_path / "data", "--requirepass", "new", ready="") as server:
         (tmp_path / "redis").write_text("outdated")
@@ -151,6 +156,7 @@ def fill(server: Server) -> None:
                 server.call("ZADD", key + state, *(word for job in ids for word in (1, job)))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("browser")
 def test_browser_draws_the_docs_picture(tmp_path):
     """`make picture` keeps what it draws."""
@@ -168,6 +174,7 @@ def test_browser_draws_the_docs_picture(tmp_path):
     assert re.search(r"\bthumbnails No workers Active 2 90 Jobs\b", read), read
 
 
+@pytest.mark.slow
 def test_up_serves_the_board_or_says_what_is_missing(tmp_path):
     folder = Path.cwd()
     missing = sturdis("up", "--ephemeral", "--board", cwd=tmp_path)

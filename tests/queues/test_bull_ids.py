@@ -45,6 +45,7 @@ def waiting(link):
     return [*reversed(link.call("LRANGE", PAGES.key("wait"), 0, -1))]
 
 
+@pytest.mark.slow
 def test_jobs_named_like_markers_are_counted_and_listed(link):
     add(link, LIKE_MARKERS)
     (snapshot,) = server_queues.look(link, [PAGES])
@@ -57,6 +58,7 @@ def test_jobs_named_like_markers_are_counted_and_listed(link):
         assert scraped(source).states(prefix="bull", queue="pages")["waiting"] == 4
 
 
+@pytest.mark.slow
 def test_jobs_named_like_markers_are_restored_in_order(link, tmp_path):
     add(link, LIKE_MARKERS)
     export(link, tmp_path / "export")
@@ -65,6 +67,7 @@ def test_jobs_named_like_markers_are_restored_in_order(link, tmp_path):
     assert waiting(link) == LIKE_MARKERS
 
 
+@pytest.mark.slow
 def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
     add(link, LIKE_MARKERS)
     removal = ("--state", "waiting", "--yes", "--export", tmp_path / "removed")
@@ -74,6 +77,7 @@ def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
     assert waiting(link) == LIKE_MARKERS
 
 
+@pytest.mark.slow
 def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
@@ -82,6 +86,7 @@ def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     assert (done.returncode, json.loads(done.stdout)["jobs"]) == (0, 4)
 
 
+@pytest.mark.slow
 def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
     add(link, LIKE_MARKERS)
     link.call("DEL", PAGES.key("0:0"), PAGES.key("0:0:logs"))
@@ -89,6 +94,7 @@ def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
     assert ("job.missing" in problem.ids, problem.examples) == (True, ("0:0",))
 
 
+@pytest.mark.slow
 def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(link, tmp_path):
     add(link, [b"first", b"events", b"marker", b"last"])
     done = queues(link, "export", "-o", tmp_path / "export")

@@ -75,6 +75,7 @@ def pair(task: str, found: str) -> tuple[Queue, Queue]:
 CASES = [(change, found) for change in CHANGED for found in ("open", "paused")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
 def test_changes_match_bullmq(changed, change, found):
     link, release = changed
@@ -97,6 +98,7 @@ def test_changes_match_bullmq(changed, change, found):
         assert state(link, ours) == state(link, theirs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True], ids=["removed", "lost"])
 @pytest.mark.parametrize("found", ["open", "paused"])
 def test_removed_jobs_are_restored_unchanged(changed, found, is_lost, tmp_path):
@@ -133,6 +135,7 @@ def standing(found: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 def test_a_queue_is_not_paused_or_resumed_twice(changed):
     link, release = changed
     paused, _theirs = pair("pause", "paused")
@@ -145,6 +148,7 @@ def test_a_queue_is_not_paused_or_resumed_twice(changed):
     assert state(link, resumed) == before
 
 
+@pytest.mark.slow
 def test_keeps_child_of_a_waiting_parent(changed):
     link, release = changed
     if release == releases.BULL:
@@ -316,6 +320,7 @@ queue.add('job', {}, { repeat: { every: 3600000 } }).then(() => queue.close());
 """
 
 
+@pytest.mark.slow
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq-3", "bull"])
 def test_the_next_job_of_an_older_repeatable_stays(link, package):

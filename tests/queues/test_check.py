@@ -44,6 +44,7 @@ def damage(link):
         link.call("DEL", key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bull"])
 def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, package, tmp_path):
     node(link, package, "fill")
@@ -77,6 +78,7 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
     assert ran.count("tick") >= (2 if is_new else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
 def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     node(link, package, "repeatable")
@@ -90,6 +92,7 @@ def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     assert node(link, package, "ticks").split()[:3] == ["7"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-4"])
 def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     node(link, package, "flows")
@@ -119,6 +122,7 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     assert ran == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
 
 
+@pytest.mark.slow
 def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     add(link, "own", base="bull:mails")  # a queue of the unprefixed name must not claim them
@@ -207,6 +211,7 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
     assert (result.back, result.undone) == (0, 0)
 
 
+@pytest.mark.slow
 def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     add(link, "first")
     ids, at = range(1, 6_001), now_ms()
@@ -310,5 +315,6 @@ def test_table_shows_age_of_the_oldest_active_job(link):
     assert 7_200 <= row["oldest_active_seconds"] < 7_800
 
 
+@pytest.mark.slow
 def test_busy_healthy_queues_raise_no_alarm(link, tmp_path):
     assert false_alarms(link, runs=4, folder=tmp_path) == []

@@ -54,6 +54,7 @@ def work_until(link, package, wanted):
             seen[line.strip()] += 1
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", PACKAGES)
@@ -70,6 +71,7 @@ def test_restored_queues_are_identical_and_work(link, package, tmp_path):
     work_until(link, package, Counter({"plain 0": 3, "tick 0": 3, **flows}))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", PACKAGES)
@@ -152,6 +154,7 @@ def add_to(link, base, *ids):
         link.call("LPUSH", base + b":wait", job)
 
 
+@pytest.mark.slow
 def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, tmp_path):
     link.call("FLUSHALL")
     for base in (b"bull:caf\xe9", b"bull:caf\xe8", b"\xff:mails"):

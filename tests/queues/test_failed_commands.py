@@ -89,6 +89,7 @@ def error_of(link, action, state, release, export):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full"])
 @pytest.mark.parametrize("release", [3, 4, 6])
 @pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
@@ -103,6 +104,7 @@ def test_job_moves_atomically(link, action, part, release, fault):
             assert "queues clean" in error.do
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("state", ["waiting", "delayed", "failed"])
 def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
@@ -120,6 +122,7 @@ def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
             assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full"])
 def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
     for failing in each_failure(link, fault, "failed"):
@@ -132,6 +135,7 @@ def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
         assert len(whole_jobs(link)) == 3 - len(deleted)
 
 
+@pytest.mark.slow
 def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),

@@ -91,6 +91,7 @@ def test_contains_matches_escaped_text(samples, text):
         assert passes(job, contains=[text]) is any(text in one for one in texts_in(value))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("cel")
 def test_where_selects_exactly_the_jobs_with_the_value(samples):
     for wanted, _job in samples[:12]:

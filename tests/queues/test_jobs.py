@@ -208,6 +208,7 @@ def waiting(link):
     return [*reversed(link.call("LRANGE", QUEUE.key("wait"), 0, -1))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.02, 0.3, 1])
 def test_the_list_is_whole_and_in_order_after_every_step(link, share):
     """Between steps, jobs leave at the tail and come at both ends."""
@@ -233,6 +234,7 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
     assert wanted.keys().isdisjoint(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaving", [1, 150, 2_500, 5_000])
 def test_concurrent_changes_skip_no_job(link, leaving):
     """Between pages, jobs come at the head, and so many leave around the last one that was read."""

@@ -102,6 +102,7 @@ def is_wake_up(link, key, entry):
     return entry.startswith(b"0:") and not link.call("EXISTS", job_key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull"])
 def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
     command = [

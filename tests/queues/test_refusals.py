@@ -88,6 +88,7 @@ def jobs(link: Link) -> list[str]:
     return sorted(key for key in keys if key.isdigit())
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("task", TASKS)
 def test_missing_permission_is_named_and_loses_no_job(server, task, tmp_path):
@@ -142,6 +143,7 @@ def test_restricted_user_is_informed_of_a_parent_in_another_queue(server, tmp_pa
         assert not admin.call("EXISTS", QUEUE.key("failed"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["marker", "prioritized", "events", "failed", "wait"])
 def test_foreign_key_aborts_a_change_before_it_starts(server, part, tmp_path):
     running, _release = server
@@ -193,6 +195,7 @@ def test_replica_is_detected_and_not_changed(server, tmp_path):
         assert state(link, QUEUE) == before
 
 
+@pytest.mark.slow
 def test_non_job_entries_are_reported_and_skipped(server, tmp_path):
     running, _release = server
     with Link(Address(LOOPBACK, running.port)) as link:

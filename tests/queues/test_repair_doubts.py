@@ -24,6 +24,7 @@ QUEUE = Queue("bull", "q")
 STAGING = Queue("staging:bull", "mails")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "production", "kind"),
     [
@@ -49,12 +50,14 @@ def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, produ
     assert link.call("LLEN", production.key("wait")) == 2
 
 
+@pytest.mark.slow
 def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
     assert (fixed, link.call("EXISTS", "bull:mails:1")) == ({Kind.JOB_DISPLACED: 2}, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
 def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
     node(link, package, "limited")

@@ -88,6 +88,7 @@ def snapshot(link):
     return lambda: link.call_all([("FLUSHALL",), *dumps])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("scene", SCENES)
 def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):

@@ -52,6 +52,7 @@ def without(link, file, ids):
     return save(file, ids)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", REMOVED)
 def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed):
     file = without(link, tmp_path / "jobs", REMOVED[removed])
@@ -70,6 +71,7 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed
     assert link.call("KEYS", "*:merge:*") == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removes", [False, True], ids=["at the ends", "in the middle too"])
 def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, removes):
     file = without(link, tmp_path / "jobs", range(50, SIZE + 1, 50))
@@ -90,6 +92,7 @@ def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, 
     assert removes or waiting(link) == sorted(waiting(link))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["stage", "append"])
 def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
     file = without(link, tmp_path / "jobs", REMOVED["every tenth"])
@@ -146,6 +149,7 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
     assert "line 7: its `place` is not a number" in refused.stderr
 
 
+@pytest.mark.slow
 def test_a_line_of_many_megabytes_is_restored(link, tmp_path):
     with Export(tmp_path / "jobs") as export:
         export.save(QUEUE, "waiting", [Job(b"1", FIELDS | {b"data": b"\0" * 3_000_000})], 6)

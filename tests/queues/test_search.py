@@ -27,6 +27,7 @@ def search(server: Server, user: str | None = None, **options):
     return sorted(str(one.queue) for one in found.queues), found.coverage
 
 
+@pytest.mark.slow
 def test_small_queues_beside_a_cache_are_found_in_every_database(server):
     add_cache(server)
     for db in (0, 3, 15):
@@ -40,6 +41,7 @@ def test_small_queues_beside_a_cache_are_found_in_every_database(server):
     assert [one.keys_searched for one in told] == sorted(one.keys_searched for one in told)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [f"bull:{b64encode(b'mails').decode()}:w:a", "bull:mails"])
 def test_timed_out_search_says_so_and_finds_queues_with_workers(server, name):
     add_cache(server)

@@ -121,6 +121,7 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, nam
     assert error_code(missing) == "usage"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
     """A script may read keys of one slot alone there."""

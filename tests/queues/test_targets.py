@@ -69,6 +69,7 @@ def cluster(nodes):
     return nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [0, 2], ids=["master", "replica"])
 def test_reading_tasks_cover_all_masters(cluster, node):
     at = url(cluster[node])
@@ -85,6 +86,7 @@ def test_reading_tasks_cover_all_masters(cluster, node):
     assert len(told("queues", "find", "{a}", at)["jobs"]) == 3
 
 
+@pytest.mark.slow
 def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
     at, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
     assert told("queues", "clean", at, "--yes", "--export", saved)["jobs"] == 2
@@ -136,6 +138,7 @@ def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
             master.call("CLUSTER", "SETSLOT", slot, "STABLE")
 
 
+@pytest.mark.slow
 def test_a_dead_master_makes_every_result_partial(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as servers:
         fill(servers)
@@ -169,6 +172,7 @@ class FarProxy(TcpProxy):
         threading.Event().wait(0.03)
 
 
+@pytest.mark.slow
 def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
     with start_server(tmp_path / "data") as server, FarProxy(server.port) as proxy:
         add_cache(server, 200_000)

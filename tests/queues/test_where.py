@@ -71,6 +71,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(data=st.binary() | JSON.map(lambda value: repr(value).replace("'", '"').encode()))
 def test_evaluates_any_job_content(data):
     job = Job(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})

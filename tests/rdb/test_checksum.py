@@ -14,6 +14,7 @@ def test_checksum_matches_redis():
     assert checksum.crc64(b"6789", checksum.crc64(b"12345")) == 0xE9C6D914C4B8D9CA
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_server_written_rdb_is_intact(server):
     data = bases.write(server).data

@@ -22,6 +22,7 @@ def xor(data: bytes, at: int, error: bytes) -> bytes:
     return bytes(copy)
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.binary(max_size=50_000), ERRORS, st.data())
 def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
@@ -33,6 +34,7 @@ def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
         assert [xor(damaged, *one) for one in found] == [whole]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("commands", [b"", COMMANDS])
 def test_up_to_three_bytes_are_restored(server, commands):

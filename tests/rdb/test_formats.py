@@ -136,6 +136,7 @@ def test_newer_format_is_never_called_damaged(header, end):
     assert header.decode() in salvage(data).newer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", ["random", "text"])
 def test_damage_is_not_mistaken_for_a_newer_format(filler):
     data = rdb(b"REDIS0014", SELECT_0, jobs(range(100)))

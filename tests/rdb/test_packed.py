@@ -16,6 +16,7 @@ PARTS = st.lists(
 """Literals, and references: a length, and a distance."""
 
 
+@pytest.mark.slow
 @given(PARTS)
 def test_literals_and_references_are_decompressed(parts):
     data, plain = b"", b""
@@ -59,6 +60,7 @@ ENTRIES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(ENTRIES)
 def test_a_ziplist_of_older_servers_is_read(entries):
     body, before, expected = b"", 0, []

@@ -7,6 +7,7 @@ from tests.rdb import bases
 from tests.support.rdb_samples import elements
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_each_value_has_the_elements_that_the_server_returns(server):
     base = bases.write(server)
@@ -15,6 +16,7 @@ def test_each_value_has_the_elements_that_the_server_returns(server):
     assert base.digests.keys() <= read.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_frequencies_and_idle_times_are_skipped(server):
     base = bases.write(server)

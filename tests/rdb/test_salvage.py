@@ -32,6 +32,7 @@ def _moved(data: bytes, by: int) -> bytes:
     return data[:9] + name + (1 << 14 | size).to_bytes(2) + bytes(size) + data[9:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_all_of_an_intact_rdb_is_kept(server):
     base = bases.write(server)
@@ -42,6 +43,7 @@ def test_all_of_an_intact_rdb_is_kept(server):
     assert bases.load(server, b"".join(writer.write(base.data, found))) == base.digests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [*SERVERS, *NEWEST])
 @pytest.mark.parametrize("kind", KINDS)
 def test_undamaged_records_are_kept_as_they_were(server, kind, tell):
@@ -65,6 +67,7 @@ def _hashes_with_expiring_fields(data: bytes) -> list[tuple[int, int]]:
     return [(at, at + len(text)) for at, text in found if text[0] == HASH_WITH_EXPIRIES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_server_loads_the_salvaged_rdb(server):
     base = bases.write(server)
@@ -128,6 +131,7 @@ def test_distrusts_type_byte_at_the_end_of_a_damaged_sector(server):
     assert not untrue(records(moved[: end - SECTOR] + sector + moved[end:]), records(moved))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_recovers_keys_swallowed_by_a_damaged_string(server):
     data = bases.write(server).jobs
@@ -152,6 +156,7 @@ NAMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 @pytest.mark.parametrize("kind", [*NAMES, "bitmaps"])
 def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path):
@@ -169,6 +174,7 @@ def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path
     assert found.kept.total() > 540
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
     with start_server(tmp_path, "--rdbcompression", "no", server=server) as one:
@@ -244,6 +250,7 @@ def test_rdb_without_its_first_page_gets_a_loadable_version(server):
     assert len(bases.load(server, written)) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_a_page_of_an_older_rdb_is_recognised_by_its_keys(server):
     """A disk that lost a write returns what stood there before.

@@ -194,6 +194,7 @@ def test_a_password_needs_no_escapes(password):
     assert address == Address("h", 7, 2, "app", password)
 
 
+@pytest.mark.slow
 @seed(1)
 @settings(max_examples=600)
 @given(

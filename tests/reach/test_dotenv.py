@@ -95,6 +95,7 @@ def test_every_command_with_a_target_is_classified():
             assert is_listed or name.startswith(ONLY_TYPED_OR_UP), name
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", READING)
@@ -104,6 +105,7 @@ def test_reading_command_says_once_that_it_uses_the_file(project, line):
     assert "hunter22" not in answer.stdout + answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", CHANGING)
@@ -133,6 +135,7 @@ def test_host_comes_with_its_login_and_database(tmp_path):
     assert "hunter22" not in answer.stdout + answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_only_a_named_server_is_evidence_about_a_log(tmp_path):
     def examine(log, **variables):

@@ -60,6 +60,7 @@ def test_a_password_need_not_be_utf8(tmp_path):
         assert "pass[bullmq.job]" in answer.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["-", "/dev/stdin"])
 def test_a_password_comes_through_a_pipe(closed, path):
     command = [*STURDIS, "cli", "--target", closed, "--password-file", path, "ping"]

@@ -139,6 +139,7 @@ def type_in(target, command):
     assert not re.search(r"error\[|\(error\)|^ERR ", output, re.MULTILINE), f"{command}\n{output}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
 def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
     store, state = str(tmp_path / "store"), tmp_path / "state"
@@ -173,6 +174,7 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*ARCHIVED, with_redis_cluster])
 def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
     with kind(tmp_path) as target:
@@ -195,6 +197,7 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
         assert b"noeviction" in target.call(QUEUE, "CONFIG", "GET", "maxmemory-policy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
 def test_the_command_of_an_error_examines_the_same_server(kind, tmp_path):
     with kind(tmp_path) as target:

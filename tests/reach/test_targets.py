@@ -71,6 +71,7 @@ def servers(request, tmp_path_factory):
         yield request.param, *found, default
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", targets.parameters())
 def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
     kind, named, homes, default = servers

@@ -45,6 +45,7 @@ def test_every_check_is_made_over_tls(good, authority):
     assert sturdis(*shlex.split(do)[1:]).stdout == "OK\n", do
 
 
+@pytest.mark.slow
 def test_tls_without_a_password_works_repeatedly(good, authority):
     assert {ping(good.url, "--tls-ca", authority.ca).stdout for _ in range(10)} == {"PONG\n"}
 
@@ -108,6 +109,7 @@ def test_an_expired_certificate_is_not_trusted(tmp_path, authority):
     assert "certificate has expired" in answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocols", ["TLSv1.2", "TLSv1.3"])
 def test_sends_client_certificate(tmp_path, authority, protocols):
     files = authority.certificate("server", "127.0.0.1")

@@ -79,6 +79,7 @@ def missing(server, store, *options):
     return {(one["queue"], one["state"]): (one["ids"], one["ran"]) for one in found}
 
 
+@pytest.mark.slow
 def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
     store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
     with start_server(live, *ON_DISK) as server, archiving(server, store) as archiver:
@@ -136,6 +137,7 @@ def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
         assert missing(server, store) == {}
 
 
+@pytest.mark.slow
 def test_a_parent_waits_again_for_its_children(tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:

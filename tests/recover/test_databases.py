@@ -57,6 +57,7 @@ def restore(site, url, *options):
     return sturdis("restore", site.address, "--all-queues", "--into", url, "--yes", *options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Stream, Exports])
 @pytest.mark.parametrize(
     ("second", "flushed", "database", "host"),
@@ -89,6 +90,7 @@ def test_recorded_loss_is_not_copied_into_another_database(site):
     assert jobs(site) == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_backup_of_one_database_moves_only_lost_jobs(site):
     export(site, f"{site.url}/1")
     partial = ("the exports cover only database 1 of this server",)
@@ -108,6 +110,7 @@ def test_databases_are_not_merged_on_another_server(site, other):
     assert jobs(other) == [0, 2, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exported", "expected"), [("", 3), ("/1", 2)])
 def test_restores_onto_a_server_without_select(site, other, exported, expected):
     export(site, site.url + exported)

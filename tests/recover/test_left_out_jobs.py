@@ -40,6 +40,7 @@ def restore_command(text):
     return re.search(r"sturdis restore .* --only", text)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Stream, Exports])
 def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_path, stack):
     site = kind(tmp_path, stack)
@@ -57,6 +58,7 @@ def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_pa
     assert waiting(site) == [20, 20, 20]
 
 
+@pytest.mark.slow
 def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, stack):
     site = Stream(tmp_path, stack)
     with site.backed_up():
@@ -72,6 +74,7 @@ def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, sta
     assert waiting(site) == [0, 0, 20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["/3", ""])
 def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack):
     site = Exports(tmp_path, stack)
@@ -86,6 +89,7 @@ def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack
     assert (json.loads(answer.stdout)["other_databases"], waiting(site)) == ([], [0, 20, 0])
 
 
+@pytest.mark.slow
 def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, stack):
     site, password = Stream(tmp_path, stack), tmp_path / "password"
     password.write_text("secret")
@@ -106,6 +110,7 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
     assert "lacks 20 jobs of mails" in proof.stderr
 
 
+@pytest.mark.slow
 def test_reports_bull_jobs_named_like_bullmq_keys(tmp_path, stack):
     site = Stream(tmp_path, stack)
     with site.backed_up():

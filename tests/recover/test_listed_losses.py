@@ -69,6 +69,7 @@ def on_terminal(site, dialogue, *options):
     return process.returncode, screen
 
 
+@pytest.mark.slow
 @embedded
 def test_prints_a_command_for_each_loss_without_a_terminal(site):
     lose_twice(site)
@@ -95,6 +96,7 @@ def test_prints_a_command_for_each_loss_without_a_terminal(site):
     assert (json.loads(settled.stdout)["losses"], settled.returncode) == ([], refusal.exit_status)
 
 
+@pytest.mark.slow
 @embedded
 def test_terminal_undoes_only_the_chosen_loss(site):
     lose_twice(site)
@@ -105,6 +107,7 @@ def test_terminal_undoes_only_the_chosen_loss(site):
     assert (status, unfinished(site)) == (0, [30, 0, 2]), screen
 
 
+@pytest.mark.slow
 @embedded
 def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
     with ExitStack() as stack:
@@ -118,6 +121,7 @@ def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
         assert (status, [site.unfinished("orders", db) for db in (3, 5)]) == (0, [3, 5]), screen
 
 
+@pytest.mark.slow
 @embedded
 def test_terminal_undoes_all_losses_with_the_typed_options(site):
     lose_twice(site)
@@ -128,6 +132,7 @@ def test_terminal_undoes_all_losses_with_the_typed_options(site):
     assert not site.server.call("HEXISTS", "bull:orders:meta", "paused")
 
 
+@pytest.mark.slow
 @embedded
 def test_offers_the_loss_when_a_flush_has_left_the_server_empty(site):
     lose(site, "orders", 30)
@@ -137,6 +142,7 @@ def test_offers_the_loss_when_a_flush_has_left_the_server_empty(site):
     assert (status, site.unfinished("orders")) == (0, 30), screen
 
 
+@pytest.mark.slow
 @embedded
 def test_offers_a_restart_that_the_backup_has_missed(site):
     with site.backed_up():
@@ -148,6 +154,7 @@ def test_offers_a_restart_that_the_backup_has_missed(site):
     assert unfinished(site) == [30, 0, 2]
 
 
+@pytest.mark.slow
 @embedded
 def test_pauses_only_with_named_jobs_that_may_have_run(site):
     lose(site, "orders", 3)

@@ -178,6 +178,7 @@ def succeed(*words, status=0):
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("accident", "source"), TABLE)
 def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, accident, source):
     twins.begin()
@@ -230,6 +231,7 @@ def waiting(server, base):
 each_store = pytest.mark.parametrize("source", ["stream", "exports"])
 
 
+@pytest.mark.slow
 @each_store
 def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, source):
     newest.begin()
@@ -253,6 +255,7 @@ def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, sou
         assert sorted(waiting(newest.live, f"bull:{mails}")) == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 @each_store
 def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, source):
     newest.begin()
@@ -273,6 +276,7 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
     assert not newest.live.call("EXISTS", "one:twice:wait")
 
 
+@pytest.mark.slow
 @each_store
 def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, source):
     newest.begin()
@@ -293,6 +297,7 @@ def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, 
     assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
 
 
+@pytest.mark.slow
 def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
     newest.begin()
     newest.run(adding(1, 2) + adding(3, queue="reports"))
@@ -305,6 +310,7 @@ def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
     assert waiting(newest.live, f"bull:reports{newest.number}") == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "cure", "state"),
     [
@@ -356,6 +362,7 @@ def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
         assert "begin at" not in backup.restore(*mails, "--to", since).stdout
 
 
+@pytest.mark.slow
 def test_each_choice_among_several_accidents_in_exports_runs_as_printed(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}")

@@ -135,6 +135,7 @@ def follow(stream, policy):
     return history, [line for line in lost.lines(None, "name") if isinstance(line, JobLine)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", [0, 100])
 def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
     weights = {"add": 30, "start": 14, "finish": 12, "remove": 3, "restore": 6}

@@ -86,6 +86,7 @@ def followed(link, follower):
     return by_queue
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
 def test_pages_add_up_to_the_whole_key(row, tmp_path):
     draw = random.Random(str(row))  # noqa: S311
@@ -151,6 +152,7 @@ def answer(server, *words):
     return done.returncode, json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
     server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
     leave_free(server, 2 << 20)
@@ -185,6 +187,7 @@ def test_a_large_scheduler_hides_no_other_job(server):
     assert answer(server, "queues", "check")[0] == 3
 
 
+@pytest.mark.slow
 def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
     site = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
     words = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")

@@ -26,6 +26,7 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 """What a client who may write keys can call a queue."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["cli", "verify", "doctor", "copy"])
 @pytest.mark.parametrize("answer", [liars.endless_bulk, liars.huge_array, liars.nested_arrays])
 def test_endless_reply_is_cut_off(verb, answer, tmp_path):
@@ -40,6 +41,7 @@ def test_endless_reply_is_cut_off(verb, answer, tmp_path):
     assert "Traceback" not in answered.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("verify", "--write"), ("doctor",)])
 @pytest.mark.parametrize("reply", [b"$5\r\nhello\r\n", b":5\r\n", b"*0\r\n", b"$-1\r\n"])
 def test_malformed_reply_is_not_an_internal_error(words, reply):

@@ -96,6 +96,7 @@ def test_the_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
     assert written.version == dict(servers.NEWEST_RDB[row.product])[row.release]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", matrix.params())
 def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
     with start_server(tmp_path / "source", *AT_ONCE, server=source.server) as leader:
@@ -114,6 +115,7 @@ def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
                 assert contents(other) == contents(leader), row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
 def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path):
     has_functions = row.can_run_up
@@ -139,6 +141,7 @@ def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, ins
     assert any("no server on this machine" in warning.what for warning in warnings) == is_warned
 
 
+@pytest.mark.slow
 @pytest.mark.tier(REDIS_62.tier)
 @pytest.mark.parametrize(
     ("write", "why"),
@@ -171,6 +174,7 @@ def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
         assert target.info("keyspace") == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tmp_path):
     store, log = open_store(f"file://{tmp_path}/store"), tmp_path / "log"
@@ -191,6 +195,7 @@ def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tm
     assert not proof.differences
 
 
+@pytest.mark.slow
 @pytest.mark.tier(REDIS_88.tier)
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
@@ -213,6 +218,7 @@ def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
     assert (told.duplicates, told.done_twice) == ({}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_keys_are_copied_to_valkey_and_back(row, tmp_path):
     with two_servers(tmp_path, row.server) as (old, new):
@@ -227,6 +233,7 @@ def test_keys_are_copied_to_valkey_and_back(row, tmp_path):
         assert contents(old) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
 def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
     with running("--data", str(tmp_path / "data"), "--server", row.server) as up:

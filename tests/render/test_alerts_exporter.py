@@ -91,6 +91,7 @@ def written(value: float | None) -> str:
     return f"_x{SCRAPES}" if value is None else f"{value:.17g}x{SCRAPES - 1}"
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 @pytest.mark.parametrize("fault", FAULTS)
@@ -103,6 +104,7 @@ def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
     hold(tmp_path, fires([before, before]), fires([before, after], *expected))
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
@@ -114,6 +116,7 @@ def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
     hold(tmp_path, fires([before, after], "RedisConnectionsHigh"))
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
@@ -124,6 +127,7 @@ def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
     hold(tmp_path, fires(seen[1:]), fires(seen, "RedisRestartLoop"))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("compiler")
 @pytest.mark.tier("redis-server")
 def test_a_slow_disk_fires(tmp_path):
@@ -144,6 +148,7 @@ def test_faults_cover_every_alert_except_the_kubelets():
     assert every - by_faults - by_a_test == by_promtool
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_exporter_serves_every_queried_metric(server_path, tmp_path):
     asked = queries.metrics(
@@ -158,6 +163,7 @@ def test_exporter_serves_every_queried_metric(server_path, tmp_path):
     assert missing == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
     user = ("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
@@ -175,6 +181,7 @@ def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
     assert {"err": "NOPERM"} not in map(dict, its_own.labelled("redis_errors_total"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
     with watched(tmp_path / "data", server_path) as (server, metrics):

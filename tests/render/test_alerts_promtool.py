@@ -42,10 +42,12 @@ def fire_as_they_should(cases: Sequence[Case], folder: Path) -> None:
     promtool.assert_fires(groups_of(SPEC), trials, folder)
 
 
+@pytest.mark.slow
 def test_only_the_expected_alert_fires(tmp_path):
     fire_as_they_should(CASES, tmp_path)
 
 
+@pytest.mark.slow
 def test_reports_failing_case(tmp_path):
     wrong = Case("wrong", {}, 10, ("RedisDown",))
     with pytest.raises(AssertionError, match=r"^\{'wrong': .*RedisDown"):
@@ -70,6 +72,7 @@ def test_thresholds_come_from_the_spec(tmp_path):
     promtool.assert_fires(groups_of(spec), trials, tmp_path)
 
 
+@pytest.mark.slow
 def test_alerts_on_missing_master_or_member(tmp_path):
     spec = Spec(topology="sentinel")
     healthy = {key: value for key, value in HEALTHY.items() if "run_id" not in key}
@@ -109,6 +112,7 @@ def test_alerts_on_quorum_on_one_node(tmp_path):
 ARCHIVED = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="sturdis:1"))
 
 
+@pytest.mark.slow
 def test_alerts_on_archive_unproven_for_two_days(tmp_path):
     (group,) = groups_of(ARCHIVED)
     rules = [rule for rule in group["rules"] if rule["alert"] == "RedisArchiveUnproven"]
@@ -163,6 +167,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [Spec(namespace="other", monitoring=SPEC.monitoring),
@@ -231,6 +236,7 @@ UP_CASES: tuple[tuple[dict[str, str], str | None], ...] = (
 )
 
 
+@pytest.mark.slow
 def test_example_rules_for_up_fire(tmp_path):
     groups = yaml.safe_load((tiers.ROOT / "examples/queue-alerts.yaml").read_text())["groups"]
     assert promtool.check(groups[0]["rules"], tmp_path) == ""

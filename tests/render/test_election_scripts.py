@@ -46,6 +46,7 @@ def random_line(dice):
     return election_table.of(dice.choice("aaaab"), line)
 
 
+@pytest.mark.slow
 def test_the_script_elects_the_same_member(sh):
     dice = Random(1)  # noqa: S311  a seed
     cases = [(lines, named) for lines, named, _winner in election_table.ELECTIONS.values()]
@@ -77,6 +78,7 @@ def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
     assert sh(command((None, (1, "10.0.0.1"), None))) == [""], "a start trusted one sentinel"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "is_same"),
     [
@@ -111,6 +113,7 @@ def test_the_script_accepts_the_same_proofs(sh):
     assert printed == [str(is_covered) for *_, is_covered in proofs]
 
 
+@pytest.mark.slow
 def test_script_and_python_read_the_same_position(sh, tmp_path):
     data, stamp = tmp_path / "data", Stamp(1798270295, 41, "aa.0123456789ab", "aa.ba9876543210", 7)
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
@@ -135,6 +138,7 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
     assert set(position()) == {("whole", stamp.term, 41, write, False)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["python", "script"])
 def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
     parts, said = tmp_path / "data" / guard.FOLDER, []
@@ -152,6 +156,7 @@ def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
     assert len(said) == 1
 
 
+@pytest.mark.slow
 def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data)) as up:

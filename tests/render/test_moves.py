@@ -79,6 +79,7 @@ def test_ignores_malformed_edited_files(text):
     assert planned(old, new).problems == ()
 
 
+@pytest.mark.slow
 @given(files())
 @settings(max_examples=25)
 def test_images_in_a_tree_match_the_specs(file):

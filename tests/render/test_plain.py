@@ -135,6 +135,7 @@ def test_the_server_has_the_settings_of_the_full_profile(server, shell, tmp_path
     assert not container.passes("livenessProbe")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
 def test_any_password_works_and_is_on_no_command_line(server, shell, tmp_path, capfd):
     container = Container(server, shell, tmp_path, secret="auth")

@@ -64,6 +64,7 @@ def probed(
         yield running, Probe(shell, folder, running.port)
 
 
+@pytest.mark.slow
 @every_server
 def test_pong_is_alive_and_ready(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (_running, probe):
@@ -72,6 +73,7 @@ def test_pong_is_alive_and_ready(server, shell, tmp_path):
         probe.wait_for(ALIVE_AND_READY, "not asked for")
 
 
+@pytest.mark.slow
 @every_server
 def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
     needed = ("--requirepass", "the right one")
@@ -84,6 +86,7 @@ def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
         assert probe.told == "PONG\n"
 
 
+@pytest.mark.slow
 @every_server
 def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
     with (
@@ -98,6 +101,7 @@ def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
         assert probe.told.startswith("LOADING ")
 
 
+@pytest.mark.slow
 @every_server
 def test_a_server_that_refuses_writes_is_alive_and_ready(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):
@@ -114,6 +118,7 @@ def told_failed(running: Server) -> bool:
     return running.info("persistence")["rdb_last_bgsave_status"] == "err"
 
 
+@pytest.mark.slow
 @every_server
 def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path):
     with (
@@ -143,6 +148,7 @@ def test_probe_works_without_ping_permission(server, shell, tmp_path):
         assert probe.told.startswith("NOPERM ")
 
 
+@pytest.mark.slow
 @every_server
 @pytest.mark.parametrize("password", [None, "any"])
 def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tmp_path):

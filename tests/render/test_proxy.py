@@ -138,6 +138,7 @@ def rig(tmp_path):
         yield found
 
 
+@pytest.mark.slow
 def test_routes_to_the_master_that_most_sentinels_name(rig):
     with rig.connect(HOSTS[1]) as before:
         assert rig.health(haproxy_conf.READY_PATH) == 200
@@ -151,6 +152,7 @@ def test_routes_to_the_master_that_most_sentinels_name(rig):
     assert rig.health(haproxy_conf.READY_PATH) == rig.health(haproxy_conf.ALIVE_PATH) == 200
 
 
+@pytest.mark.slow
 def test_busy_master_keeps_clients_and_frozen_master_is_fenced(rig):
     with rig.connect(HOSTS[1]) as client:
         assert client.call("DEBUG", "SLEEP", 3) == "+OK\r\n"
@@ -162,6 +164,7 @@ def test_busy_master_keeps_clients_and_frozen_master_is_fenced(rig):
         assert client.call("SET", "job", "1") == "+OK\r\n"
 
 
+@pytest.mark.slow
 def test_routes_to_master_with_both_replicas_before_sentinels_agree(rig):
     with rig.connect(HOSTS[1]) as before:
         call(HOSTS[0], rig.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
@@ -172,6 +175,7 @@ def test_routes_to_master_with_both_replicas_before_sentinels_agree(rig):
     rig.connect(HOSTS[0]).socket.close()
 
 
+@pytest.mark.slow
 def test_a_single_server_needs_no_votes_until_sentinels_name_another(rig):
     for host in HOSTS:
         call(host, rig.sentinel_port, "SENTINEL", "REMOVE", NAME)

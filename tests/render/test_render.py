@@ -170,6 +170,7 @@ def test_rejects_folder_options_with_stdout(other, spec):
     assert error_code(sturdis("render", "--stdout", *other)) == "usage"
 
 
+@pytest.mark.slow
 def test_chart_needs_no_repository_and_supports_check(home):
     assert sturdis("render", "--helm", "-o", "out", "--env", "stage").returncode == 0
     assert "environment: stage" in (home / "out/charts/redis/values.yaml").read_text()
@@ -204,6 +205,7 @@ def test_a_name_that_is_too_long_is_an_error(spec):
     assert error_code(sturdis("render", "-o", "x" * 300)) == "output.file"
 
 
+@pytest.mark.slow
 def test_two_deployments_share_a_tree_and_leave_each_others_files(spec):
     (spec / "two.yaml").write_text(f"name: two\nnamespace: two\n{SPEC}")
     sturdis("render", "-o", "out")

@@ -255,6 +255,7 @@ def read_alike(text: str) -> bool:
     )
 
 
+@pytest.mark.slow
 @given(valid_specs.files())
 @settings(max_examples=25)
 def test_any_valid_spec_parses_as_both_yaml_versions(file):
@@ -268,6 +269,7 @@ def test_any_valid_spec_parses_as_both_yaml_versions(file):
         )
 
 
+@pytest.mark.slow
 @given(valid_specs.files())
 @settings(max_examples=25)
 def test_the_bytes_are_the_same_with_and_without_libyaml(file):

@@ -46,6 +46,7 @@ def overlays(tmp_path):
     return files
 
 
+@pytest.mark.slow
 @pytest.mark.tier("kube-score")
 def test_kube_score_finds_nothing_critical(overlays):
     kube_score = binaries.folder(binaries.SCORES) / "kube-score"
@@ -60,6 +61,7 @@ def test_kube_score_finds_nothing_critical(overlays):
         assert len(ignored) <= MOST_LEFT_OUT
 
 
+@pytest.mark.slow
 @pytest.mark.tier("checkov")
 def test_scan_passes_and_every_exemption_has_a_reason(overlays):
     folder = overlays["defaults-base"].parent

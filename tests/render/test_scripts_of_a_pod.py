@@ -69,11 +69,13 @@ def shellcheck(*scripts: Path) -> None:
     assert found.returncode == 0, found.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.tier("shellcheck")
 def test_script_parts_pass_shellcheck():
     shellcheck(*SOURCES.glob("*.sh"))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("shellcheck")
 @pytest.mark.parametrize("name", TEXTS)
 def test_assembled_scripts_pass_shellcheck(name, tmp_path):
@@ -82,6 +84,7 @@ def test_assembled_scripts_pass_shellcheck(name, tmp_path):
     shellcheck(script)
 
 
+@pytest.mark.slow
 def test_the_wheel_has_the_scripts(tmp_path):
     with contextlib.chdir(Path(__file__).parents[2]):
         wheel = tmp_path / buildapi.build_wheel(str(tmp_path))

@@ -9,6 +9,7 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
 
 
+@pytest.mark.slow
 def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)
@@ -21,6 +22,7 @@ def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
         wait_until(lambda: "master" in [pod.info().get("role") for pod in others], "a failover")
 
 
+@pytest.mark.slow
 def test_replicas_do_not_sync_from_a_master_changed_after_election(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)

@@ -66,6 +66,7 @@ def carried_out(case: Case, shell: Shell, data: Path) -> None:
         assert "mended" not in again.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("case", [*INCREMENTS, *FOLDERS], ids=str)
 def test_python_guard_matches_the_corpus(case, data):
@@ -74,6 +75,7 @@ def test_python_guard_matches_the_corpus(case, data):
     assert contents(data) == (case.files if case.after is None else case.after)
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @every_image
 @pytest.mark.parametrize("case", INCREMENTS, ids=str)
@@ -81,6 +83,7 @@ def test_script_matches_python_on_files(case, shell, data):
     carried_out(case, shell, data)
 
 
+@pytest.mark.slow
 @one_server
 @every_shell
 @pytest.mark.parametrize("case", FOLDERS, ids=str)
@@ -88,6 +91,7 @@ def test_script_matches_python_on_folders(case, shell, data):
     carried_out(case, shell, data)
 
 
+@pytest.mark.slow
 @every_image
 @pytest.mark.parametrize(("case", "code_in_core"), DIFFERENT, ids=str)
 def test_known_differences_between_script_and_python(case, code_in_core, server, shell, data):
@@ -96,6 +100,7 @@ def test_known_differences_between_script_and_python(case, code_in_core, server,
     carried_out(case, shell, data)
 
 
+@pytest.mark.slow
 @every_image
 @pytest.mark.parametrize("head", FORMATS)
 def test_script_matches_python_on_base_compatibility(head, server, shell, data):
@@ -122,6 +127,7 @@ def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
     assert "dump.rdb is newer" in answer.stdout
 
 
+@pytest.mark.slow
 @one_server
 @pytest.mark.parametrize("shell_name", ["dash"], scope="module")
 def test_base_full_of_uuids_does_not_slow_the_start(shell, data):

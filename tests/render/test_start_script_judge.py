@@ -48,6 +48,7 @@ def judge(shell_name, tmp_path_factory):
     return judged
 
 
+@pytest.mark.slow
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     units=UNITS,
@@ -69,6 +70,7 @@ def test_script_matches_python_on_file_tails(units, cut, behind, swapped, judge)
         assert judge(text) == scan([text])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_script_matches_python_on_any_changed_or_lost_byte(seed, judge):
     whole = MULTI + SET + command(b"HSET", b"h", bytes(range(64)), b"") + EXEC + b"#TS:17\r\n" + SET

@@ -83,6 +83,7 @@ def bullmq(server, tmp_path_factory):
         yield some
 
 
+@pytest.mark.slow
 @every_image
 def test_server_is_the_containers_main_process(shell, tmp_path):
     with started.started(shell, tmp_path, Spec()) as one:
@@ -96,6 +97,7 @@ def test_server_is_the_containers_main_process(shell, tmp_path):
         assert link.call("GET", "k") == b"v"
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @every_image
 def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path):
@@ -112,6 +114,7 @@ def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path)
         assert kept == ([left[end:]] if left[end:] else [])
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @every_server
 @pytest.mark.tier("dash")
@@ -168,6 +171,7 @@ def test_the_exporter_reads_no_value_and_writes_nothing(guarded):
         assert link.call("LLEN", "bull:q:wait") == 1
 
 
+@pytest.mark.slow
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("exporter")
@@ -209,6 +213,7 @@ def digest(password: str) -> str:
     return hashlib.sha256(password.encode()).hexdigest()
 
 
+@pytest.mark.slow
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("redis-server")  # its client

@@ -19,6 +19,7 @@ def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
     return "\n".join(plan.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("helm", [False, True])
 def test_scale_down_requires_a_handover(tmp_path, helm):
     one = CLOSED + BASE_ALONE

@@ -27,6 +27,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(STRINGS, VALUES, max_size=4), st.booleans())
 def test_round_trips_in_yaml_1_1_and_1_2(value, compact):
     text = yamltext.document(value, "A comment.", compact=compact)
@@ -34,6 +35,7 @@ def test_round_trips_in_yaml_1_1_and_1_2(value, compact):
     assert YAML(typ="safe", pure=True).load(io.StringIO(text)) == value
 
 
+@pytest.mark.slow
 @given(st.dictionaries(STRINGS, VALUES, max_size=4))
 def test_output_is_deterministic(value):
     assert yamltext.document(value) == yamltext.document(yaml.safe_load(yamltext.document(value)))

@@ -11,6 +11,7 @@ from tests import matrix, tiers
 ROW = matrix.ROWS[0]
 
 
+@pytest.mark.slow
 @pytest.mark.tier(ROW.tier)
 def test_case_reports_what_each_tool_keeps_and_leaves_its_folders(tmp_path):
     command = [sys.executable, "-m", "tests.repair.case", "20:garbage:1", "--server", str(ROW)]

@@ -35,6 +35,7 @@ def cases_of(row):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "row",
@@ -65,6 +66,7 @@ BY_RELEASE = ("base-bit", "base-garbage", "base-nuls", "base-cut", "garbage", "c
 """Kinds of damage whose repair depends on what a release writes."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
 def test_repair_keeps_its_rules_on_the_other_releases(row):

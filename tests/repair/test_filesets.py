@@ -143,6 +143,7 @@ def test_write_times_come_from_annotations_and_events():
     assert filesets.write_times(base, text[20:]) == (None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("has_times", "left"), [(True, (FIRST_BASE, FIRST)), (False, ())])
 def test_manifest_damage_never_loses_a_file(has_times, left):
     def file(name: str, first: float, last: float) -> StoredFile:

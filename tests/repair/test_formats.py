@@ -32,6 +32,7 @@ def folder(path, base, increment=start_corpus.SET):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
 def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     data = tmp_path / "data"
@@ -51,6 +52,7 @@ def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("cache",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
 def test_every_command_after_damage_is_kept(row, tmp_path):
     data = tmp_path / "data"
@@ -114,6 +116,7 @@ def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize(
     ("written", "header"),
@@ -192,6 +195,7 @@ NOT_REPAIRED = (
 """Folders for which `repair` gives the same advice as `up`."""
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("case", REFUSED_BY_UP, ids=str)
 def test_repair_never_suggests_an_up_that_would_refuse(case, tmp_path):
@@ -231,6 +235,7 @@ def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
     assert undone(data)
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_a_repair_that_left_only_its_copy_is_undone_once(has_manifest, tmp_path):

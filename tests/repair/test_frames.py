@@ -18,6 +18,7 @@ def part(text: bytes) -> tuple[regions.Regions, bytes]:
     return regions.part(mapped, units.KNOWN), mapped[:]  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_corrects_most_single_frame_bytes_and_none_wrongly():
     right = shown = 0
     for at in range(len(TEXT)):

@@ -27,6 +27,7 @@ def copies(data: Path) -> list[Path]:
     return list(data.parent.glob("data.before-repair-*"))
 
 
+@pytest.mark.slow
 def test_killed_repair_is_atomic_and_resumable(tmp_path):
     hurt = tmp_path / "hurt/data"
     hurt.parent.mkdir()
@@ -61,6 +62,7 @@ def require_one_of(data: Path, *sets: Path) -> None:
         assert (data / name).read_bytes() == (leading / name).read_bytes(), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 15])
 def test_interrupted_repair_is_atomic(number, tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)

@@ -26,6 +26,7 @@ def some():
     return running.sources(ROW.server, SEED, ("aof-1", "rdb-3"))
 
 
+@pytest.mark.slow
 def test_sample_has_all_job_states_in_several_queues_and_files(some):
     whole = some["rdb-3"]
     states = serving.states_of(whole.held)
@@ -47,6 +48,7 @@ def test_unit_boundaries_match_the_scanner(some):
         assert scan([whole[: one.end - 1]]).safe_end == one.start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", damage.KINDS)
 def test_case_is_seeded_by_its_name_and_damages_the_stated_file(some, kind):
     shape = "rdb-3" if kind == "earlier-cut" else "aof-1"
@@ -109,6 +111,7 @@ def test_detects_repair_that_keeps_less_than_fix(some, tmp_path):
         assert outcome.broken[0].startswith("fewer: 0 jobs")
 
 
+@pytest.mark.slow
 def test_detects_repair_that_only_truncates(some, tmp_path):
     outcomes = [broken(some, tmp_path, fixing_alone, number=number) for number in (1, 6, 11)]
     assert any(outcome.more_is_due for outcome in outcomes)
@@ -123,6 +126,7 @@ def test_detects_unloadable_result(some, tmp_path):
     assert any(rule.startswith("does not load: ") for rule in outcome.broken)
 
 
+@pytest.mark.slow
 def test_detects_double_state_dangling_id_and_stray_key(some, tmp_path):
     whole = some["aof-1"]
     queue, job_id = next(
@@ -143,6 +147,7 @@ def test_detects_id_reuse(some, tmp_path):
     assert any(rule.startswith("id: mails gave 4 again") for rule in outcome.broken)
 
 
+@pytest.mark.slow
 def test_undetectable_damage_is_counted_separately(some, tmp_path):
     outcomes = [broken(some, tmp_path, nothing, "skipped", number) for number in range(1, 60, 5)]
     limits = [one for one in outcomes if one.limits]

@@ -123,6 +123,7 @@ def test_full_read_finds_duplicated_units():
     assert written(mended, text).count(add(4)) == 1
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_output_has_only_complete_original_units(data):
     steps = [step(n) for n in range(1, 12) for step in (add, fetch, complete)]

@@ -35,6 +35,7 @@ def jobs_of(server):
     return len(ids)
 
 
+@pytest.mark.slow
 def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
     data, dump = tmp_path / "data", tmp_path / "data/dump.rdb"
     with start_server(data, "--rdbcompression", "no") as server:
@@ -56,6 +57,7 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
     assert "dump.rdb is damaged" in sturdis("doctor", "--data", str(data)).stdout
 
 
+@pytest.mark.slow
 def test_the_single_file_of_redis_6_is_repaired_too(tmp_path):
     data, single = tmp_path / "data", tmp_path / "data/appendonly.aof"
     with start_server(tmp_path / "new", "--appendonly", "yes", "--appendfsync", "always") as server:

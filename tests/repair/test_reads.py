@@ -46,6 +46,7 @@ def link() -> Iterator[Link]:
         yield link
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(written=st.lists(st.sampled_from(COMMANDS), max_size=12))
 def test_real_server_state_raises_no_false_alarm(link, written):

@@ -117,6 +117,7 @@ def test_rejects_unreadable_folder(data):
     assert (answer.returncode, error_code(answer)) == (11, "data.not_readable")
 
 
+@pytest.mark.slow
 def test_read_only_folder_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
     answer = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
@@ -155,6 +156,7 @@ def _in_a_small_disk(folder: Path, size: str, script: str) -> subprocess.Complet
     return subprocess.run(command, capture_output=True, text=True, env=environ, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     disk = tmp_path / "disk"
@@ -166,6 +168,7 @@ def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     assert "error[data.no_room]" in answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_rejects_disk_too_full_for_the_proof(data, tmp_path):
     disk = tmp_path / "disk"

@@ -73,6 +73,7 @@ def test_corrects_one_wrong_command_byte(server, tmp_path):
     assert (plan.files[1].corrected, plan.losses.jobs) == (1, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_corrects_one_wrong_base_bit(server, tmp_path):
     base = with_base(tmp_path / "data", server)
@@ -97,6 +98,7 @@ def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path)
         assert life.call("DBSIZE") == 301 - lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_commands_after_a_legacy_rdb_belong_to_the_base(server, tmp_path):
     data = tmp_path / "data"
@@ -296,6 +298,7 @@ def test_empty_increment_needs_no_repair(server, tmp_path):
     assert not damaged.repair(data, server).plan.is_needed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
     data = tmp_path / "data"

@@ -23,6 +23,7 @@ def of_server(path):
     return {name: text for name, text in damaged.contents(path).items() if "lock" not in name}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)

@@ -26,6 +26,7 @@ def of_a_module(path: Path, server: str) -> Path:
     return damaged.folder(path, server, HEAD + OF_A_MODULE + damaged.broken(LOST, 20) + REST)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_unknown_command_is_kept_but_unproven(server, tmp_path):
     data = of_a_module(tmp_path / "data", server)
@@ -49,6 +50,7 @@ def of_its_own(path: Path, options: str = "", before: str = "") -> Path:
 AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.MARK} appendonlydir/*.incr.aof) && "
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(
     ("options", "before", "why"),
@@ -156,6 +158,7 @@ run.repair(data, agree=lambda _plan: True, server=sys.argv[2])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_backup_mismatch_aborts_the_repair(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)

@@ -29,6 +29,7 @@ def truncate_segment(archive, key):
             path.write_bytes(path.read_bytes()[:-4])
 
 
+@pytest.mark.slow
 def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
     data, archive = tmp_path / "data", tmp_path / "archive"
     up = ("up", "--port", "0", "--metrics-port", "0", "--data", data, "--archive", archive, "--")

@@ -23,6 +23,7 @@ def assert_asks_for_store(url):
         assert "STORE" in answer.stderr
 
 
+@pytest.mark.slow
 def test_another_server_needs_its_store(tmp_path):
     store = str(tmp_path / "backup")
     with start_server(tmp_path / "other") as other:
@@ -37,6 +38,7 @@ def test_another_server_needs_its_store(tmp_path):
             assert sturdis("archive", "status", up.url).returncode == 0
 
 
+@pytest.mark.slow
 def test_plans_name_their_store(tmp_path):
     store = str(tmp_path / "backup")
     with running("--data", str(tmp_path / "data"), "--archive", store) as up:

@@ -24,6 +24,7 @@ def jobs(count):
     return added
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "waiting", "others"),
     [

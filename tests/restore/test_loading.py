@@ -66,6 +66,7 @@ def archived(tmp_path_factory):
             return store, folder / "archive", digest(server)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "doing", "code"),
     [
@@ -88,6 +89,7 @@ def test_damage_found_while_loading_stops_the_server(archived, tmp_path, kind, d
     assert restoring.left_nothing()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("doing", ["fetching the snapshot", "fetching later writes"])
 def test_an_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, doing):
     store, _place, _digest = archived
@@ -107,6 +109,7 @@ def test_server_starts_once_the_download_will_finish_in_time():
     assert is_ahead(size, size, 1_000 * loading)
 
 
+@pytest.mark.slow
 def test_server_that_outruns_the_download_loads_again(archived, tmp_path):
     store, _place, expected = archived
     restoring = Restoring(store, tmp_path / "back")

@@ -109,6 +109,7 @@ def restore_into(store, target):
     return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(NEWER))
 def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
     with archived(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (live, store):
@@ -127,6 +128,7 @@ def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
             assert contents(started) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("row", matrix.params(NEWER))
 def test_a_flush_of_queues_is_undone_beside_keys_of_any_type(row, tmp_path):
@@ -216,6 +218,7 @@ def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
         assert problems() == ""
 
 
+@pytest.mark.slow
 @needs_redis_88
 def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path):
     store = open_store(f"file://{tmp_path}/store")

@@ -75,6 +75,7 @@ def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
         assert (digest(server), link.call("FCALL", "new", 0)) == (late, 1)
 
 
+@pytest.mark.slow
 def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
     settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
     with serving(tmp_path / "live", *settings) as (server, link), followed(server, store):
@@ -155,6 +156,7 @@ def test_own_lingering_connections_are_not_clients(store, tmp_path):
         assert target.call("EXISTS", "a") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
 def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):

@@ -189,6 +189,7 @@ def changes_of_everything(pod, server, link):
     yield "migrate"
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path):
@@ -206,6 +207,7 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
             assert not last or expected != before, f"{last} changed nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
@@ -307,6 +309,7 @@ def waiting(link):
     return ask(link, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
 
 
+@pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
 def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, tmp_path):
@@ -332,6 +335,7 @@ def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, t
             assert "may have" in diagnosed(link, "restore.undone").what
 
 
+@pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("shell_name", shells.SHELLS)
 def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
@@ -348,6 +352,7 @@ def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
         assert everything(link) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path):
     with own_server(tmp_path, "off") as link:

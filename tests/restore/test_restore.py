@@ -76,6 +76,7 @@ def store(tmp_path):
     return open_store((tmp_path / "archive").as_uri())
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("modules", ["examples/bullmq", "tests/bullmq"])
@@ -146,6 +147,7 @@ def test_refused_restore_changes_nothing(store, tmp_path):
     assert restore(store, nearest, tmp_path / "back").time_ms
 
 
+@pytest.mark.slow
 def test_up_restores_lost_data_from_its_archive(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
     with running(*arguments) as up:
@@ -293,6 +295,7 @@ def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
         assert server.call("KEYS", "*") == (theirs[0].encode(),)
 
 
+@pytest.mark.slow
 def test_aborted_restore_leaves_nothing(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
@@ -341,6 +344,7 @@ def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
         assert server.call("GET", "a") == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("s3")
 def test_writes_are_archived_after_a_bucket_outage(tmp_path):
     with buckets.s3_server(tmp_path / "s3") as bucket, start_server(
@@ -376,6 +380,7 @@ def test_a_server_that_allows_no_replicas_is_refused(store, tmp_path):
         assert refusal(target) == "archive.refused"
 
 
+@pytest.mark.slow
 def test_an_archiver_needs_four_commands(store, tmp_path):
     rights = ("user", "archiver", "on", ">secret", "+psync", "+replconf", "+ping", "+info")
     with start_server(tmp_path / "live", *SETTINGS) as server:

@@ -261,6 +261,7 @@ FILES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(FILES)
 @settings(deadline=None)
 def test_output_round_trips(values):

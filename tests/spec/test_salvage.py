@@ -23,6 +23,7 @@ LINES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @settings(max_examples=500)
 @given(
@@ -39,6 +40,7 @@ def test_a_typo_costs_no_other_line(wrong, position, deleted, inserted, line_end
     assert others <= {*spec.expect, *spec.ignore}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(
     "wrong", ["  - a:workers=ondemand", "  - a:maxwait=1m", "  - *:failures=none", "memroy: 1Gi"]

@@ -96,6 +96,7 @@ def read(values: object) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(SPECS)
 @settings(deadline=None)
 def test_the_schema_and_the_reader_agree(values):

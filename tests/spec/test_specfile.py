@@ -54,6 +54,7 @@ def test_reports_all_errors_in_line_order():
     assert '"always" or "everysec"' in lines[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "told"),
     [
@@ -105,6 +106,7 @@ def test_rejects_invalid_values_with_an_explanation(text, told):
     assert told in problems(text)
 
 
+@pytest.mark.slow
 @given(st.text(alphabet=st.sampled_from("abnmeory:{}[]&*!|>-?,#'\"% \n\t019.~<=é"), max_size=60))
 def test_any_text_gives_a_spec_or_problems_with_lines(text):
     try:

@@ -110,6 +110,7 @@ def test_first_key_excludes_the_byte_order_mark():
     assert specfile.parse("\ufeffname: a\n", source="x.yaml").name == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opening", ["[", "{a: ", "- ", "? "])
 def test_rejects_deep_nesting_at_the_limit(opening):
     assert problems(opening * 10_000) == "line 1: not a spec in YAML: nested too deeply"
@@ -132,6 +133,7 @@ def test_errors_shorten_long_values():
     assert len(told) < 300
 
 
+@pytest.mark.slow
 def test_reports_only_the_first_of_many_errors():
     told = problems("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
     assert len(told) == 20
@@ -169,6 +171,7 @@ TAGGED = st.builds(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.one_of(YAML_TEXT, LINES, TAGGED))
 @settings(deadline=None)
 def test_any_text_gives_a_spec_or_problems_with_lines(text):
@@ -184,6 +187,7 @@ def test_any_text_gives_a_spec_or_problems_with_lines(text):
         assert file.base.spec.name
 
 
+@pytest.mark.slow
 def test_rejection_takes_linear_time():
     def seconds(text: str) -> float:
         before = time.process_time()

@@ -68,6 +68,7 @@ def drop_last_writes(data):
     os.truncate(file, file.read_bytes().index(b"job-28"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "copies"),
     [
@@ -89,6 +90,7 @@ def test_stale_master_does_not_overwrite_its_replicas(data, harm, copies):
     assert not list(data.glob("server-[23]/kept")), "a copy of data that the master has"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm",
     [
@@ -118,6 +120,7 @@ def test_replaced_base_invalidates_the_election(data):
     assert not elected.is_in(folder)
 
 
+@pytest.mark.slow
 def test_undecidable_election_waits_for_the_users_choice(data):
     corrupt(increment(data, "server-1"))
     shutil.rmtree(data / "server-2")
@@ -151,6 +154,7 @@ def put_back_as_the_manual_says(copy, folder):
     assert ran.returncode == 0, ran.stderr
 
 
+@pytest.mark.slow
 def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
     with deployment(tmp_path / "other", "--server", "embedded") as other:
         fill(other, [99])
@@ -165,6 +169,7 @@ def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
         assert again.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
 
 
+@pytest.mark.slow
 def test_reports_missing_files_of_stopped_and_running_members(data):
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.rmtree(data / "server-2")
@@ -178,6 +183,7 @@ def test_reports_missing_files_of_stopped_and_running_members(data):
         wait_until(lambda: "member.unsaved" not in doctor(data), "the files are written again")
 
 
+@pytest.mark.slow
 def test_failed_members_are_reported_and_join_later(data):
     port = json.loads((data / "sentinel.json").read_text())["servers"][0]
     (data / "sentinel-2/sentinel.conf").write_text("")
@@ -199,6 +205,7 @@ def test_failed_members_are_reported_and_join_later(data):
         wait_until(lambda: again.call("DBSIZE", at=first) == str(KEYS), "it has copied the master")
 
 
+@pytest.mark.slow
 def test_stale_running_replica_loses_to_restarted_servers(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         ports = json.loads((deployed.data / "sentinel.json").read_text())["servers"]

@@ -49,6 +49,7 @@ def case(wrote, on_path, runs):
     return pytest.param(*rows, runs, marks=marks, id=f"{wrote}-with-{on_path}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrote", "on_path", "runs"),
     [

@@ -100,6 +100,7 @@ def test_earlier_saved_tail_is_not_overwritten(data):
     assert kept == [SET[:-5], SET[:-4]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_reports_truncation_and_later_writes_persist(server, tmp_path):
     data = tmp_path / "data"
@@ -207,6 +208,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remembered", [True, False])
 @pytest.mark.parametrize(("damage", "code"), REFUSED)
 def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, data):
@@ -237,6 +239,7 @@ def test_advised_truncation_works(data):
     assert kept.read_bytes() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_first_start_that_was_killed_is_no_damage(server, tmp_path):
     data = tmp_path / "data"
@@ -261,6 +264,7 @@ def pasted(error: DataError) -> None:
     subprocess.run(["sh", "-c", typed], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_advised_snapshot_conversion_works(server, tmp_path):
     data = tmp_path / "my data"
@@ -277,6 +281,7 @@ def test_advised_snapshot_conversion_works(server, tmp_path):
     assert (data / "dump.rdb").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("with_rdb", [True, False])
@@ -296,6 +301,7 @@ def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
     assert (data / "appendonly.aof").read_bytes() == whole + MULTI + SET[:-4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize(("right", "wrong"), [(b"\r\n$", b"X\n$"), (b"v\r\n", b"v\rX")])
 def test_wrong_separator_byte_does_not_prevent_loading(right, wrong, server, tmp_path):
@@ -317,6 +323,7 @@ def test_ignores_system_files_in_the_folder(name, data):
     assert mend(data) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_each_server_reads_its_own_base(server, tmp_path):
     data = tmp_path / "data"

@@ -34,6 +34,7 @@ def data(tmp_path):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("repair", "--dry-run", "--yes"), ("doctor", "--data"), ("up", *FREE, "--data")]
 )
@@ -67,6 +68,7 @@ def test_never_runs_a_program_named_by_the_server(trap, tmp_path):
     assert not ran.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", [("up", *FREE, "--data"), ("repair", "--dry-run")])
 def test_aof_cannot_load_a_library(verb, data):
     (increment,) = data.glob("appendonlydir/*.incr.aof")
@@ -87,6 +89,7 @@ def test_aof_cannot_disable_the_password(file, data, tmp_path):
     assert (answer.returncode, error_code(answer)) == (11, "data.corrupt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LINKS)
 def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
     precious = tmp_path / "precious"
@@ -127,6 +130,7 @@ def test_log_is_not_created_through_a_dangling_symlink(data, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["server.json", "sturdis.lock"])
 def test_fifo_in_the_folder_does_not_block(name, data):
     (data / name).unlink()

@@ -64,6 +64,7 @@ def test_password_is_only_in_the_private_config_file(password_file, tmp_path):
         assert path.name == "redis.conf" or not path.is_file() or b"quoted" not in path.read_bytes()
 
 
+@pytest.mark.slow
 def test_child_gets_the_password_and_printed_command_prompts_for_it(password_file):
     script = "sturdis cli ping; printenv REDIS_URL STURDIS_TARGET"
     answer = sturdis(
@@ -78,6 +79,7 @@ def test_child_gets_the_password_and_printed_command_prompts_for_it(password_fil
     assert "quoted" not in answer.stderr
 
 
+@pytest.mark.slow
 def test_the_banner_names_a_password_and_never_shows_it(password_file):
     command = [*STURDIS, "up", "--ephemeral", "--server", "embedded"]
     command += ["--password-file", password_file]

@@ -80,6 +80,7 @@ def test_rejects_privileged_port():
     assert (answer.returncode, error_code(answer)) == (12, "port.refused")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("port", ["0", "6379"])
 def test_reports_loopback_interface_down(port):
@@ -285,6 +286,7 @@ def test_missing_command_starts_no_server(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_the_users_spec_in_the_folder_is_used(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("memory: {maxmemory: 100Mi}\n")
     script = "sturdis cli config get maxmemory"

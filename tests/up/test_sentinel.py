@@ -34,6 +34,7 @@ def longest(seconds):
     return f"failover: {{longestScriptSeconds: {seconds}}}"
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
@@ -84,6 +85,7 @@ def kept_by_the_first_master(data: Path) -> bytes:
     return b"".join(map(Path.read_bytes, data.glob("server-1/kept/*/appendonlydir/*.aof")))
 
 
+@pytest.mark.slow
 @embedded
 def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
     data = tmp_path / "data"
@@ -108,6 +110,7 @@ def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
         assert b"\r\nlast\r\n" in kept_by_the_first_master(data), "a replica's copy replaced it"
 
 
+@pytest.mark.slow
 @embedded
 def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
     data = tmp_path / "data"
@@ -120,6 +123,7 @@ def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
         assert again.call("DBSIZE") == "1"
 
 
+@pytest.mark.slow
 @embedded
 def test_crashed_empty_master_does_not_wipe_its_replicas(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
@@ -131,7 +135,9 @@ def test_crashed_empty_master_does_not_wipe_its_replicas(tmp_path):
         assert deployed.call("GET", "k") == "v"
 
 
+@pytest.mark.slow
 @embedded
+@pytest.mark.thorough
 def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(1)) as deployed:
         deployed.call("CONFIG", "SET", "busy-reply-threshold", 100)  # BUSY counts as silence
@@ -142,8 +148,10 @@ def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
         assert deployed.call("EXISTS", "runs") == "0"
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.skipif(sys.platform != "linux", reason="processor time is read from /proc")
+@pytest.mark.thorough
 def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(600)) as deployed:
         assert "socketTimeout: 605000," in sturdis("connect").stdout
@@ -158,6 +166,7 @@ def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
         assert deployed.call("GET", "runs") == "1"
 
 
+@pytest.mark.slow
 @embedded
 def test_advised_commands_adopt_single_server_data(tmp_path):
     data = tmp_path / "a folder"
@@ -174,6 +183,7 @@ def test_advised_commands_adopt_single_server_data(tmp_path):
         assert deployed.call("GET", "k") == "v"
 
 
+@pytest.mark.slow
 @embedded
 def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
     data = tmp_path / "a folder"
@@ -199,6 +209,7 @@ def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
         assert alone.cli("exists", "first", "damaged", "last").strip() == "2"
 
 
+@pytest.mark.slow
 @embedded
 def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
     data = tmp_path / "a folder"
@@ -217,6 +228,7 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
         assert (again.call("GET", "k"), again.password) == ("v", deployed.password)
 
 
+@pytest.mark.slow
 @embedded
 def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
     """As where no parent-death signal is, or by a replica that ignored it."""
@@ -235,6 +247,7 @@ def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
         assert again.info("server")["run_id"] != first
 
 
+@pytest.mark.slow
 @embedded
 def test_other_commands_find_master_and_sentinels(tmp_path):
     spec = tmp_path / "sturdis.yaml"
@@ -260,6 +273,7 @@ def test_options_of_a_single_server_are_refused(words, tmp_path):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 @embedded
 def test_archive_status_and_down_follow_a_failover(tmp_path):
     store, stop, notices = f"file://{tmp_path}/store", threading.Event(), []

@@ -5,6 +5,8 @@ import shutil
 import signal
 from dataclasses import replace
 
+import pytest
+
 from sturdis import replies
 from sturdis.archive import run as archive
 from sturdis.archive import segments
@@ -36,6 +38,7 @@ def followed(group):
     return next(one for one in at if replies.archivers(group.info("replication", at=one)))
 
 
+@pytest.mark.slow
 def test_archive_survives_failover_and_total_data_loss(tmp_path):
     data, store = tmp_path / "data", (tmp_path / "archive").as_uri()
     with deployment(data, "--archive", store) as group:

@@ -19,6 +19,7 @@ from tests.support.running import SERVERS, STURDIS, Up, program, running, sturdi
 from tests.support.servers import PATIENCE, wait_until
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_killed_server_restarts_with_its_data_and_a_notice(server, tmp_path):
@@ -50,6 +51,7 @@ def test_server_restarts_after_shutdown():
         assert up.cli("ping") == "PONG"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reports_restart_on_stderr(tmp_path):
     script = """
@@ -154,6 +156,7 @@ def slow_to_load(tmp_path):
     return data, program(tmp_path / "slow-server", script)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reports_loading_progress_in_bytes(slow_to_load):
     data, server = slow_to_load
@@ -164,6 +167,7 @@ def test_reports_loading_progress_in_bytes(slow_to_load):
         assert shares[0] < 0.5 < shares[-1] <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_on_a_terminal_loading_is_a_progress_bar(slow_to_load):
     data, server = slow_to_load

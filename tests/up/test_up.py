@@ -30,6 +30,7 @@ def test_data_survives_a_restart(server, tmp_path, home):
         assert again.ready["chosen"] == "the one this data folder was last used with"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("number", HEARD)
 def test_signal_stops_the_server_gracefully(server, number, tmp_path):
@@ -41,6 +42,7 @@ def test_signal_stops_the_server_gracefully(server, number, tmp_path):
     assert "bye bye" in log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_server_uses_every_configured_setting(server, tmp_path):
     data = tmp_path / 'a folder with spaces, "quotes" and ü'
@@ -54,6 +56,7 @@ def test_server_uses_every_configured_setting(server, tmp_path):
         assert len(seen) == 15
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
     data, spec = tmp_path / "data", tmp_path / "sturdis.yaml"
@@ -102,6 +105,7 @@ def test_a_command_gets_the_address_and_its_status_is_passed_on():
     assert answer.stdout.count("\n") == 1, "stdout belongs to the command"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_child_command_finds_its_own_server():
     with running("--ephemeral", "--server", "embedded") as other:
@@ -162,6 +166,7 @@ def test_both_ports_can_be_named(home):
         assert up.ready["metrics"] == f"http://127.0.0.1:{free[1]}/metrics"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_ignores_hangup_under_nohup():
     command = ["nohup", *STURDIS, "up", "--json", "--ephemeral", "--server", "embedded"]
@@ -206,6 +211,7 @@ def test_signal_before_startup_leaves_no_folder(tmp_path):
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_closed_output_does_not_stop_the_server():
     command = f"{' '.join(STURDIS)} up --ephemeral --server embedded -- sturdis cli ping"

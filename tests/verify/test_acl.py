@@ -82,6 +82,7 @@ def server(request, tmp_path_factory):
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("command", NEEDED_BY)
 def test_denied_command_makes_its_checks_unknown(server, command):
@@ -114,6 +115,7 @@ def test_denied_keys_make_write_checks_unknown(server):
     assert "fail" not in found.values()
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.parametrize("command", ["CONFIG", "DBSIZE", "GET", "INFO", "PING", "SCAN"])
@@ -130,6 +132,7 @@ def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
     assert "unknown" in found.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
     with start_server(tmp_path, "--user", "nobody", "on", ">pw", "-@all", server=program) as server:

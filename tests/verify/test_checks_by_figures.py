@@ -33,6 +33,7 @@ def with_limit(limit: int, **fields: int):
     return replace(facts, config=CONFIG | {"maxmemory": str(limit)})
 
 
+@pytest.mark.slow
 @given(used=SIZES, limit=SIZES)
 def test_used_memory_warns_above_80_and_fails_above_95_per_cent(used, limit):
     facts = with_limit(limit, used_memory=used, mem_not_counted_for_evict=0)
@@ -46,12 +47,14 @@ def test_used_memory_warns_above_80_and_fails_above_95_per_cent(used, limit):
     assert finding(facts, "memory.used").verdict is expected
 
 
+@pytest.mark.slow
 @given(uncounted=SIZES, limit=SIZES)
 def test_uncounted_buffers_are_excluded_from_used_memory(uncounted, limit):
     facts = with_limit(limit, used_memory=uncounted, mem_not_counted_for_evict=uncounted)
     assert finding(facts, "memory.used").verdict is Verdict.PASS
 
 
+@pytest.mark.slow
 @given(data=SIZES, resident=SIZES, limit=SIZES)
 def test_headroom_uses_the_larger_of_maxmemory_and_rss(data, resident, limit):
     facts = with_limit(data, used_memory_rss=resident)
@@ -63,6 +66,7 @@ def test_headroom_uses_the_larger_of_maxmemory_and_rss(data, resident, limit):
     assert finding(facts, "memory.room").verdict is expected
 
 
+@pytest.mark.slow
 @given(data=SIZES, resident=SIZES, room=SIZES)
 def test_overcommit_passes_only_if_a_fork_fits(data, resident, room):
     facts = replace(
@@ -74,6 +78,7 @@ def test_overcommit_passes_only_if_a_fork_fits(data, resident, room):
     assert passed == (peak <= room - still_to_come)
 
 
+@pytest.mark.slow
 @given(free=SIZES, base=SIZES, dataset=SIZES)
 def test_disk_fails_below_one_rewrite_and_warns_below_two(free, base, dataset):
     facts = replace(
@@ -93,12 +98,14 @@ def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
     assert (verdict is Verdict.PASS) == (100 * connected <= 80 * most and rejected == 0)
 
 
+@pytest.mark.slow
 @given(stray=SIZES, limit=SIZES)
 def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
     facts = replace(with_limit(limit), sample=KeySample(10, 10, 10, stray, ("k",)))
     assert (finding(facts, "keys.expiry").verdict is Verdict.WARN) == (10 * stray > limit)
 
 
+@pytest.mark.slow
 @given(completed=COUNTS, failed=COUNTS, events=COUNTS, wanted=COUNTS, size=SIZES)
 def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wanted, size):
     facts = with_queue(completed, failed, events=events, events_bytes=size, events_limit=wanted)

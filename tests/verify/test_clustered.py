@@ -46,6 +46,7 @@ async def process_one(server: Server, name: str) -> None:
         await worker.close(force=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 def test_each_master_is_checked_with_its_own_slots(tmp_path, program):
     with clustered(tmp_path, program) as servers:
@@ -84,6 +85,7 @@ def test_queue_is_probed_on_its_own_node(tmp_path):
             assert verdict.state is State.TAKEN, verdict.why
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reports_replicas_and_dead_masters(tmp_path):
     with clustered(tmp_path, EMBEDDED, masters=3, replicas=1) as servers:
@@ -108,6 +110,7 @@ def problems(*words: str) -> tuple[dict, set[tuple[str, str | None]]]:
     return found, {(one["id"], one["node"]) for one in found["findings"]}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reports_fault_of_another_master_with_its_node(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (named, other):

@@ -35,6 +35,7 @@ BY_NATURE = {
 """What is not passed on any Dragonfly that only this machine reaches."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "more"),
     [
@@ -71,6 +72,7 @@ def test_missing_aof_is_the_worst_finding(tmp_path):
     assert "bgrewriteaof" not in advice
 
 
+@pytest.mark.slow
 def test_advises_a_snapshot_schedule_if_missing(tmp_path):
     with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as link:
         link.call("CONFIG", "SET", "snapshot_cron", "")
@@ -88,6 +90,7 @@ def test_advise_works_on_dragonfly(tmp_path):
     assert unknown == {"disk", "restart"}
 
 
+@pytest.mark.slow
 def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),

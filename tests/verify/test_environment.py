@@ -48,6 +48,7 @@ def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path
     assert closest(*deployed(tmp_path, text, environment)) == environment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("annotations", "found"), [({TRACKING_ID: "redis:apps"}, "prod 20Gi"), ({}, "None 10Gi")]
 )
@@ -67,6 +68,7 @@ def test_environment_is_inferred_only_under_gitops_and_if_not_given(annotations,
     assert printed.splitlines() == [found, "stage 5Gi"]
 
 
+@pytest.mark.slow
 def test_doctor_advises_commands_for_the_deployed_environment(tmp_path):
     _file, live = deployed(tmp_path, "", "prod")
     live["metadata"].setdefault("annotations", {})[TRACKING_ID] = "redis:apps"

@@ -64,6 +64,7 @@ def verify_in_the_middle_of_its_job(server: Server) -> Iterator[subprocess.Popen
                 process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_removes_leftovers_of_a_killed_run(server, tmp_path):
@@ -81,6 +82,7 @@ def test_removes_leftovers_of_a_killed_run(server, tmp_path):
         assert keys(running) == {b"sturdis:verify:mine"}
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_keeps_keys_of_an_active_run(server, tmp_path):
@@ -142,6 +144,7 @@ def test_tolerates_register_key_of_the_wrong_type(tmp_path):
         assert keys(server) == {REGISTER.encode()}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("command", ["client|id", "hdel", "hscan", "time"])
 def test_checks_run_when_the_register_is_denied(tmp_path, command):
@@ -158,6 +161,7 @@ def test_checks_run_when_the_register_is_denied(tmp_path, command):
         assert keys(server) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_read_only_run_sends_nothing_that_writes(server, tmp_path):
     with start_server(tmp_path, server=server) as running:

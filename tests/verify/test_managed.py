@@ -80,6 +80,7 @@ def test_finds_policy_for_any_config_get_error(server, way, shown):
     assert not [one.do for one in found.values() if "config set" in one.do]
 
 
+@pytest.mark.slow
 def test_timed_out_search_gives_no_verdict_on_cache_or_queues(tmp_path):
     with start_server(tmp_path, "--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as at:
         at.call("EVAL", "for i = 1, 100000 do redis.call('SET', 'cache:' .. i, 'v') end", 0)

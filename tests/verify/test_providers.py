@@ -123,6 +123,7 @@ UNSEEN = {
 }
 
 
+@pytest.mark.slow
 @with_server
 @pytest.mark.parametrize("key", providers.BY_KEY)
 def test_a_well_configured_server_fails_no_check(server, key):
@@ -136,6 +137,7 @@ def test_a_well_configured_server_fails_no_check(server, key):
     assert not server.call("KEYS", "*sturdis*")
 
 
+@pytest.mark.slow
 @with_server
 def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
     def examined(key):
@@ -150,6 +152,7 @@ def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
         assert [*pool.map(examined, keys)] == [0] * len(keys)
 
 
+@pytest.mark.slow
 @with_server
 @pytest.mark.parametrize("key", [one.key for one in providers.PROVIDERS if not one.is_container])
 def test_advice_fits_the_provider(server, key):
@@ -211,6 +214,7 @@ def test_the_quota_of_storage_is_judged(server, stored, verdict):
         assert observed(proxy, "upstash")["quota"].verdict is verdict
 
 
+@pytest.mark.slow
 @with_server
 def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
     with start_server(tmp_path / "data") as own, standing_in("upstash", own.port) as proxy:
@@ -229,6 +233,7 @@ def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
         assert len(proxy.commands) > 2 * sent["verify"]
 
 
+@pytest.mark.slow
 @with_server
 def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
     with (

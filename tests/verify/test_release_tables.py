@@ -58,6 +58,7 @@ def test_a_line_outside_the_tables_is_unknown(release):
     assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
 
 
+@pytest.mark.slow
 def test_advises_a_single_compatible_upgrade():
     for release in RELEASES:
         upgrades = advised(release)

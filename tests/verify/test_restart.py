@@ -24,6 +24,7 @@ def finding(answer: subprocess.CompletedProcess[str]) -> dict[str, str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_up_keeps_data_across_a_restart(server):
     with running("--ephemeral", "--server", server) as up:
@@ -62,6 +63,7 @@ def test_restart_requires_confirmation():
         assert up.info("server")["run_id"] == before
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(("says", "status", "restarted"), [("y", 0, True), ("n", 2, False)])
 def test_prompts_on_a_terminal(says, status, restarted):
@@ -125,6 +127,7 @@ def test_reports_server_that_does_not_return(tmp_path):
     assert "did not come back" in seen.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.parametrize("rule", ["-shutdown", "-set", "-info"])
 def test_denied_restart_leaves_the_server_running_and_clean(tmp_path, program, rule):

@@ -41,6 +41,7 @@ def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_healthy_deployment_passes_at_any_member_address(deployed):
     sentinel = str(deployed.sentinels.addresses[1])
     for at in (deployed.up.url, sentinel):
@@ -51,6 +52,7 @@ def test_healthy_deployment_passes_at_any_member_address(deployed):
     assert findings(deployed, "doctor", sentinel) == {}
 
 
+@pytest.mark.slow
 def test_reports_disconnected_sentinel(deployed):
     lost = deployed.sentinels.addresses[0]
     with frozen(deployed, lost):
@@ -60,6 +62,7 @@ def test_reports_disconnected_sentinel(deployed):
             assert str(lost) in found["sentinel.quorum"]["seen"]
 
 
+@pytest.mark.slow
 def test_isolated_sentinels_fail(deployed):
     first, second, last = deployed.sentinels.addresses
     with frozen(deployed, first), frozen(deployed, second):
@@ -71,6 +74,7 @@ def test_isolated_sentinels_fail(deployed):
         assert "0 of 3" in findings(deployed, "doctor", at)["sentinel.quorum"]["seen"]
 
 
+@pytest.mark.slow
 def test_reports_replica_that_is_down(deployed):
     slave = parts(deployed.info("replication")["slave0"])
     replica = Address(slave["ip"], int(slave["port"]))

@@ -112,6 +112,7 @@ def busy(server: Server, script: str) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_a_script_that_only_reads_is_killed(server):
     with busy(server, ""):
         found = examined(server)
@@ -123,6 +124,7 @@ def test_a_script_that_only_reads_is_killed(server):
     assert_jobs_flow(url_of(server))
 
 
+@pytest.mark.slow
 def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
     with busy(server, "redis.call('del', 'bull:mails:wait')"):
         do = only_critical(examined(server)).do
@@ -142,6 +144,7 @@ def fail_snapshot(server: Server) -> None:
     wait_until(lambda: text(server.call("PING")).startswith("MISCONF"), "MISCONF")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cure", [" bgsave", "stop-writes-on-bgsave-error"])
 def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
     in_the_way = tmp_path / "data/dump.rdb"
@@ -159,6 +162,7 @@ def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
     assert_jobs_flow(url_of(server))
 
 
+@pytest.mark.slow
 def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
     with (
         start_server(tmp_path / "old", "--maxmemory", "200mb") as old,
@@ -174,6 +178,7 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
         assert_jobs_flow(url_of(new))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serves_stale_data", ["yes", "no"], ids=["READONLY", "MASTERDOWN"])
 def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serves_stale_data):
     server.call("CONFIG", "SET", "replica-serve-stale-data", serves_stale_data)
@@ -189,6 +194,7 @@ def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serv
     assert_jobs_flow(url_of(server))
 
 
+@pytest.mark.slow
 def test_advice_fixes_min_replicas_on_a_lone_server(server):
     server.call("CONFIG", "SET", "min-replicas-to-write", 1)
     with repeating(lambda: server.call("SET", "a", "b")):
@@ -214,6 +220,7 @@ def test_maxclients_is_a_critical_finding(server):
     assert_jobs_flow(url_of(server))
 
 
+@pytest.mark.slow
 def test_advice_unpauses_writes(server):
     server.call("CLIENT", "PAUSE", 3_600_000, "WRITE")
     found = only_critical(examined(server))
@@ -247,6 +254,7 @@ def test_reports_wrong_password_without_showing_it(server):
     assert "s3cret" not in repr(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [("~*", "-evalsha"), ("~other:*",), ("~*", "-xadd")])
 def test_a_missing_permission_is_granted(server, rules):
     server.call("ACL", "SETUSER", "app", "on", ">word", "+@all", *rules)
@@ -268,6 +276,7 @@ def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
         assert ids(examined(server)) - OF_THE_SETUP == set()
 
 
+@pytest.mark.slow
 def test_advice_works_in_a_container(tmp_path):
     own_processes = ("unshare", "--map-root-user", "--pid", "--kill-child")
     if subprocess.run([*own_processes, "true"], check=False).returncode:

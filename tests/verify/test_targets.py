@@ -109,6 +109,7 @@ def test_managed_server_falls_back_to_info(tmp_path):
 CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
     with start_server(tmp_path / "data", *CACHE) as server:
@@ -144,6 +145,7 @@ def test_rejects_invalid_metrics_address(url):
     assert "s3cr3t" not in answer.stdout + answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_password_from_the_environment_is_never_shown(tmp_path):
     with start_server(tmp_path, "--requirepass", "s3cr3t", ready="") as address:
@@ -355,6 +357,7 @@ def test_missing_target_gets_a_hint():
     assert "sturdis up" in answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
     lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")

@@ -30,6 +30,7 @@ def test_running_up_is_found_and_passes(server):
     assert shown == {"pass"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_leaves_user_data_untouched_and_no_keys_behind(server):
     with running("--ephemeral", "--server", server) as up:
@@ -90,6 +91,7 @@ def test_read_only_server_fails_write_checks():
         assert (status, found) == (1, refused | {"role": "fail"})
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_uses_the_spec_of_the_running_up(tmp_path):
     spec = tmp_path / "always.yaml"
@@ -111,6 +113,7 @@ def test_hanging_job_is_reported_and_cleaned_up(tmp_path):
         wait_until(lambda: server.call("DBSIZE") == 0, "an empty server")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_distinguishes_loading_from_broken(tmp_path):
     parts = tmp_path / "appendonlydir"
@@ -142,6 +145,7 @@ class PausesAtFirstWrite(TcpProxy):
                 link.call("CLIENT", "PAUSE", 20_000, "WRITE")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
     with (

@@ -39,6 +39,7 @@ def test_healthy_standalone_server_passes(server):
     assert troubles(server.port, spec=SPEC) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -120,6 +121,7 @@ def test_maxmemory_above_host_memory_fails(server):
     assert found == {"memory.room": "fail"} | ({} if forks else {"memory.overcommit": "warn"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "verdict"), [(85, "warn"), (97, "fail")])
 def test_warns_before_memory_is_full(server, share, verdict):
     limit = 64 * 2**20
@@ -161,6 +163,7 @@ QUEUE = """
 """What BullMQ leaves of each queue."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "check"),
     [
@@ -274,6 +277,7 @@ def test_reports_slow_disk(tmp_path):
         assert troubles(server.port, spec=SPEC) == {"persistence.fsync": "warn"}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize(("room", "verdict"), [("1500k", "fail"), ("2700k", "warn")])
 def test_reports_disk_too_full_for_a_rewrite(tmp_path, room, verdict):

@@ -14,6 +14,7 @@ from tests.support.watching import hook, waiting
 pytestmark = pytest.mark.tier("embedded")
 
 
+@pytest.mark.slow
 def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(json.dumps({"monitoring": {"watch": {"every": "1s"}}}))
@@ -34,6 +35,7 @@ def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
         assert up.stop() == 0
 
 
+@pytest.mark.slow
 def test_with_sentinels_the_name_does_not_depend_on_the_master(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel")

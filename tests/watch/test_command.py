@@ -11,6 +11,7 @@ from tests.support.servers import start_server
 from tests.support.watching import hook, waiting
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS) as server, hook() as team:

@@ -41,6 +41,7 @@ def keys_read(link: Link) -> int:
     return int(link.call("INFO", "stats").partition(b"keyspace_hits:")[2].split()[0])
 
 
+@pytest.mark.slow
 def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
     fill(link, "mails", 2 * (LONG_LIST - 2))
     link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
@@ -91,6 +92,7 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
         gc.enable()
 
 
+@pytest.mark.slow
 def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path):
     names = [f"queue-{number}" for number in range(4)]
     for name in names:

@@ -35,6 +35,7 @@ def watching(link, folder):
     return Watcher(TargetRequest(str(link.address)), None, settings)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
@@ -66,6 +67,7 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
     assert all("job password-reset: " in finding.seen for finding in told.values())
 
 
+@pytest.mark.slow
 def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
     idle(link, "mails", 1)
     run_jobs(link, "mails", 5)
@@ -96,6 +98,7 @@ def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
     assert any("XREAD is refused" in reason for reason in view.unseen)
 
 
+@pytest.mark.slow
 def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:

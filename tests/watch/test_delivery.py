@@ -52,6 +52,7 @@ STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen " * 60, "why
 LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:DeprecationWarning")
 
 
+@pytest.mark.slow
 @LOADS_APPRISE
 def test_a_chat_gets_one_post_with_the_commands_as_code():
     risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(200)]

@@ -77,6 +77,7 @@ def test_a_thousand_queues_make_one_short_message():
     assert len(message.values()["notices"]) == 1001
 
 
+@pytest.mark.slow
 @given(st.integers(1, 30), st.integers(100, 3000))
 def test_a_summary_fits_a_phone_and_the_service(count, limit):
     notices = [Notice("problem", n, replace(WORDY, id=f"id.{n}")) for n in range(count)]

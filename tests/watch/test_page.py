@@ -110,6 +110,7 @@ def watcher(server, tmp_path_factory):
         yield started
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_names_stay_text_and_jobs_stay_private(watcher):
     with Page(watcher, LOOPBACK, 0) as page:
@@ -240,6 +241,7 @@ def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
     assert not [one for one in root.iter() if one.get("href") or one.get("src")]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("browser")
 def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
@@ -400,6 +402,7 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_page_command_undoes_an_accident_between_rounds(tmp_path):
     store, file = str(tmp_path / "store"), tmp_path / "ticket.html"
@@ -430,6 +433,7 @@ def export_until(server, store: str, kind: type) -> None:
         thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path):
     store = str(tmp_path / "store")

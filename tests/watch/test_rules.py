@@ -108,6 +108,7 @@ def test_nightly_job_alerts_on_third_failure_and_resolves_on_success():
     assert told == [False] * 13 + [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.03, 0.1, 0.3])
 def test_usual_failure_rate_never_alerts(share):
     story, chance = Story(), random.Random(1)  # noqa: S311

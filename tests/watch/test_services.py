@@ -27,6 +27,7 @@ URLS = (
 )
 
 
+@pytest.mark.slow
 def test_services_match_those_of_apprise():
     ours = [common_service(url, ASSET) for url in URLS]
     theirs = [apprise.Apprise.instantiate(url, ASSET) for url in URLS]
@@ -41,6 +42,7 @@ def test_any_other_url_is_left_to_apprise(url):
     assert common_service(url, ASSET) is None
 
 
+@pytest.mark.slow
 def test_the_other_services_are_not_loaded():
     script = (
         "import sys; from sturdis.watch.delivery import Destination\n"

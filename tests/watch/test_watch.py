@@ -85,6 +85,7 @@ def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path)
         assert "3 of bull:mails" in watching.view.told[0].finding.seen
 
 
+@pytest.mark.slow
 def test_failover_is_reported_without_a_loss(server, tmp_path):
     server.call_all(waiting("mails", 3))
     follows = ("--replicaof", "127.0.0.1", str(server.port))
@@ -105,6 +106,7 @@ def test_failover_is_reported_without_a_loss(server, tmp_path):
         assert watching.view.told[0].finding.what == "there was a failover"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("accident", "event"),
     [
@@ -134,6 +136,7 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
     assert server.call("LLEN", "bull:mails:wait") == 21
 
 
+@pytest.mark.slow
 def test_undo_command_includes_the_archive_key(server, tmp_path):
     server.call_all(waiting("mails", 20))
     key, store = Key(tmp_path / "key"), str(tmp_path / "store")
@@ -156,6 +159,7 @@ def test_undo_command_includes_the_archive_key(server, tmp_path):
     assert key.secret not in "".join(team.bodies)
 
 
+@pytest.mark.slow
 def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_path):
     server.call_all(waiting("mails", 20))
     store, warnings = str(tmp_path / "store"), []
@@ -229,6 +233,7 @@ def fail_all(server):
     server.call_all(ended("failed", jobs))
 
 
+@pytest.mark.slow
 def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_path):
     fail_all(server)
     with watcher(server, tmp_path) as watching:
@@ -266,6 +271,7 @@ def test_failures_followed_by_successes_are_reported_as_possibly_over(server, tm
         assert "It may be over already. It last happened " in Message("", watching.view.told).body
 
 
+@pytest.mark.slow
 def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
     fail_all(server)
     with watcher(server, tmp_path, ["workers.none"]) as watching:
@@ -279,6 +285,7 @@ def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
         assert watching.view.told[0].ending == "Resolved"
 
 
+@pytest.mark.slow
 def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
     server.call_all(waiting("mails", 4000))
     server.call_all(ended("completed", range(1000)))
@@ -294,6 +301,7 @@ def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
 DELAYED = "{ delay: 3600000 }"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
 def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package):
@@ -312,6 +320,7 @@ def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package
         assert watching.history.finished(0) == {"bull:mails": (150, 0)}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
 def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
@@ -349,6 +358,7 @@ def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
         assert watching.view.told[0].ending == "Ended by a loss of jobs"
 
 
+@pytest.mark.slow
 def test_sampled_finding_resolves_only_after_a_full_check(server, tmp_path):
     server.call_all([*waiting("mails", 3), ("RPOP", "bull:mails:wait")])
     with watcher(server, tmp_path, ["workers.none"]) as watching:
@@ -359,6 +369,7 @@ def test_sampled_finding_resolves_only_after_a_full_check(server, tmp_path):
         assert news(watching) == [("resolved", "jobs.orphaned", "mails")]
 
 
+@pytest.mark.slow
 def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):
     keys = 5 * known_queues.SLICE
     server.call_all([("DEBUG", "POPULATE", keys), *waiting("old", 1)])

@@ -13,6 +13,7 @@ VALKEY = 'engine: {kind: valkey, image: "valkey/valkey:9.1.2"}\n'
 
 
 @pytest.mark.parametrize("to", [REDIS_8, VALKEY], ids=["redis-8.0", "valkey-9.1"])
+@pytest.mark.thorough
 def test_an_upgrade_of_the_server_costs_no_acknowledged_job(to, cluster, tmp_path, tell):
     with faulty(cluster, tmp_path, REDIS_7) as redis:
         before = redis.uid()
@@ -31,6 +32,7 @@ def redis(cluster, tmp_path_factory):
         yield found
 
 
+@pytest.mark.thorough
 def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, tell):
     before = redis.uid(), redis.status()["containerID"]
 
@@ -48,6 +50,7 @@ def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, tell):
     holds(outcome)
 
 
+@pytest.mark.thorough
 def test_verify_restart_does_not_disturb_a_running_load(redis, tmp_path, tell):
     answers, before = [], redis.uid()
 

@@ -46,6 +46,7 @@ def test_a_deleted_pod_costs_no_acknowledged_job(redis, tell):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_a_killed_server_costs_no_acknowledged_job(redis, tell):
     before = redis.status()["restartCount"]
     drilled = drill(redis, "kill-9", "--rounds", "1")
@@ -56,6 +57,7 @@ def test_a_killed_server_costs_no_acknowledged_job(redis, tell):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, tell):
     before = redis.uid(), redis.status()["containerID"]
     drilled = drill(redis, "partition")
@@ -64,6 +66,7 @@ def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, tell)
     tell(drilled.line("partition"))
 
 
+@pytest.mark.thorough
 def test_full_memory_refuses_adds_until_completed_jobs_are_cleaned(redis, tell):
     limit = redis.says("CONFIG", "GET", "maxmemory")
     drilled = drill(redis, "memory-full", "--rounds", "1")
@@ -82,6 +85,7 @@ def test_node_drills_are_unknown_without_hooks(redis):
     assert (redis.uid(), redis.status()["containerID"], left(redis)) == (*before, [])
 
 
+@pytest.mark.thorough
 def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, tell):
     with faulty(cluster, tmp_path, password=True) as redis:
         drilled = drill(redis, "pod-delete")

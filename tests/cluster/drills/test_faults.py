@@ -60,6 +60,7 @@ def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_pa
     holds(outcome)
 
 
+@pytest.mark.thorough
 def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, tell):
     before = redis.uid()
     always = "persistence: {fsync: always}\n"
@@ -83,6 +84,7 @@ def test_counts_jobs_lost_to_a_fault(redis, tmp_path, tell):
 
 
 @pytest.mark.alone  # a busy machine fills it too slowly
+@pytest.mark.thorough
 def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, tell):
     kinds = (JobKind.PLAIN, JobKind.FLOW)
     heavy = msgspec.structs.replace(

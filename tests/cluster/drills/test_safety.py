@@ -104,6 +104,7 @@ def test_reports_failing_or_ineffective_hook(hook, told, redis, hands):
     assert redis.status()["containerID"] == before
 
 
+@pytest.mark.thorough
 def test_graceful_shutdown_does_not_count_as_a_kill(redis, hands):
     kubectl = f"{redis.deployed.cluster.program} --context {redis.deployed.cluster.context}"
     asked = f"{kubectl} exec -n {{namespace}} {{pod}} -c redis -- redis-cli shutdown || true"
@@ -112,6 +113,7 @@ def test_graceful_shutdown_does_not_count_as_a_kill(redis, hands):
     assert drilled.run["figures"]["kills"] == 0
 
 
+@pytest.mark.thorough
 def test_reports_ineffective_partition(hands):
     fault, expect = {"kind": "partition", "seconds": 1}, {"figures": {"unmet": {"equals": 0}}}
     drilled = hands.drill(placed(hands), fault=fault, expect=expect, **STEADY)

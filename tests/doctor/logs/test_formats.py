@@ -55,6 +55,7 @@ def two_zstd_frames(content: bytes) -> bytes:
     return zstandard.compress(content[:9]) + zstandard.compress(content[9:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pack", [gzip.compress, bz2.compress, lzma.compress, two_zstd_frames, zipped, tarred]
 )
@@ -66,6 +67,7 @@ def test_reads_compressed_logs_and_refuses_truncated_ones(pack):
         judged(pack(LOG)[:-30])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-16", "utf-32"])
 def test_reads_mixed_encodings(encoding):
     assert "3,000 times" in judged(b"up\n" + LOG.decode().encode(encoding)).found[0].seen

@@ -179,6 +179,7 @@ def test_unknown_redis_errors_are_undetermined():
     assert judged("").exit_status == 3
 
 
+@pytest.mark.slow
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(
     st.integers(text.BLOCK - 150, text.BLOCK + 10), st.sampled_from("\n "), st.integers(999, 99999)

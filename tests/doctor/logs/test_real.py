@@ -32,6 +32,7 @@ def ids(log: str) -> list[str]:
     return [finding.id.removeprefix("logs.") for finding in judged(log).found]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
@@ -184,6 +185,7 @@ def test_merge_table_names_existing_findings():
     assert [name for name in names if f"`{name}`" not in documented] == []
 
 
+@pytest.mark.slow
 def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
     piped = subprocess.run(
         ["sturdis", "doctor", "--logs", "-", "--json"],
@@ -233,6 +235,7 @@ def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
     assert "private" not in repr(finding)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
@@ -253,6 +256,7 @@ def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
         assert add_job(f"tls: {{ ca: {ca}, servername: 'redis.test' }}").startswith("1\n")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):

@@ -78,6 +78,7 @@ def test_messages_match_client_sources():
     assert checked > 70
 
 
+@pytest.mark.slow
 @pytest.mark.tier("older-bullmq")
 def test_ignores_logged_lua_source():
     """ioredis logs the arguments of a refused EVAL."""
