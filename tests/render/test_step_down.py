@@ -1,5 +1,7 @@
 """The rendered stop.sh, with real servers and sentinels: a master hands over before it stops."""
 
+import contextlib
+import signal
 import threading
 
 import pytest
@@ -11,6 +13,27 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
 
 
+@contextlib.contextmanager
+def starved(process):
+    """Let a process run only for moments, as on a node that is short of CPU."""
+    stopped = threading.Event()
+
+    def starve():
+        while not stopped.wait(0.05):
+            process.send_signal(signal.SIGSTOP)
+            stopped.wait(0.4)
+            process.send_signal(signal.SIGCONT)
+
+    thread = threading.Thread(target=starve)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
+
+
+@pytest.mark.slow
 def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
         master = settled(pods)
@@ -28,7 +51,8 @@ def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
         writer.start()
         try:
             wait_until(lambda: any(isinstance(reply, int) for reply in replies), "a write")
-            done = master.run(hand_over.STOP)
+            with starved(successor.containers["sentinel.sh"]):
+                done = master.run(hand_over.STOP)
         finally:
             stopped.set()
             writer.join()

@@ -133,6 +133,7 @@ def settled(pods):
         return (
             found
             and replicas.count(("up", "100")) == 2
+            and str(infos).count("state=online") == 2
             and {view["down-after-milliseconds"] for view in views} == patient
         )
 

@@ -35,15 +35,19 @@ trap 'clean_up > /dev/null' EXIT
 ask "$next" "$server_port" "config set replica-priority $preferred" > /dev/null
 sentinel debug info-period 100 > /dev/null
 deadline=$(($(date +%s) + 12))
-until sentinel replicas "$master_name" | awk -v wanted="$next $preferred" '
+# Its FAILOVER would do nothing during an election that it is about to lose.
+until ! sentinel master "$master_name" | grep -q failover_in_progress &&
+  sentinel replicas "$master_name" | awk -v wanted="$next $preferred" '
   key == "ip" { ip = $0 }
   key ~ /-priority$/ && ip " " $0 == wanted { found = 1 }
   { key = $0 }
   END { exit !found }'; do
   has_sentinel || fail "the sentinel of $next has stopped"
-  [ "$(date +%s)" -lt "$deadline" ] || fail "the sentinel of $next does not prefer its server"
+  [ "$(date +%s)" -lt "$deadline" ] || fail "the sentinel of $next is not ready to promote its server"
   sleep 0.1
 done
+# A sentinel promotes no replica whose INFO is older than three periods.
+sentinel debug info-period 10000 > /dev/null
 
 # The pause outlasts FAILOVER, so that clients send their writes again instead of getting READONLY.
 here "client pause $((3 * catch_up)) write" "failover to $next $server_port timeout $catch_up" > /dev/null
