@@ -1,15 +1,15 @@
 """The page of a report in a browser: nothing stands over another, and nothing is out of sight."""
 
 import base64
+import html
 import json
 import os
 import re
-import subprocess
 from typing import Any
 
 import pytest
 
-from tests import tiers
+from tests.support import browser
 from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.tier("browser"), pytest.mark.tier("embedded")]
@@ -51,9 +51,13 @@ const told = {
 const kept = document.createElement("pre");
 kept.id = "told";
 kept.textContent = btoa(unescape(encodeURIComponent(JSON.stringify(told))));
-document.body.append(kept);
+parent.document.body.append(kept);
 </script>"""
 """Tells of the page what a reader would see of it."""
+
+FRAME = """<!doctype html><meta charset="utf-8"><meta name="color-scheme" content="light dark">
+<body><iframe width="{width}" height="2000" srcdoc="{page}"></iframe></body>"""
+"""A viewport of an exact width. The full Chromium makes no window narrower than 500 pixels."""
 
 NARROW, WIDE = 400, 1280
 """Widths in pixels: of a telephone, and of a laptop."""
@@ -78,18 +82,16 @@ def page(tmp_path_factory):
 
 def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
     """Have the page drawn, and give what is seen of it."""
+    framed = html.escape(page.read_text().replace("</body>", f"{LOOK}</body>"))
     looked_at = tmp_path / "looked_at.html"
-    looked_at.write_text(page.read_text().replace("</body>", f"{LOOK}</body>"))
+    looked_at.write_text(FRAME.format(width=width, page=framed))
     scheme = f"--blink-settings=preferredColorScheme={0 if dark else 1}"
-    options = ("--headless", "--no-sandbox", "--disable-gpu", "--dump-dom", scheme)
-    size = f"--window-size={width},2000"
-    profile = f"--user-data-dir={tmp_path / 'profile'}"
-    command = [str(tiers.browser()), *options, size, profile, looked_at.as_uri()]
-    ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
-    (told,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', ended.stdout)
+    drawn = browser.draw(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
+    (told,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', drawn)
     return json.loads(base64.b64decode(told))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dark", [False, True])
 @pytest.mark.parametrize("width", [NARROW, WIDE])
 def test_page_fits_any_screen(page, tmp_path, width, dark):
@@ -98,7 +100,7 @@ def test_page_fits_any_screen(page, tmp_path, width, dark):
     assert told["title"] == f"power-cut: {verdict}"
     assert told["dark"] is dark
     assert (told["scripts"], told["fetched"]) == (1, 0)  # the script that looks
-    assert told["wide"] <= told["seen"] <= width
+    assert told["wide"] <= told["seen"] == width
     assert {"fault 1", "fault 3", "0 s", "added/s", "settle"} <= set(told["texts"])
     assert told["smallest"] >= 8
     assert (told["outside"], told["covered"], told["pale"]) == ([], [], [])
