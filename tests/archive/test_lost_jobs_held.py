@@ -27,6 +27,7 @@ only_stream = pytest.mark.parametrize("site", [Stream], indirect=True)
 only_exports = pytest.mark.parametrize("site", [Exports], indirect=True)
 
 
+@pytest.mark.slow
 def test_advised_restore_clears_the_alarm_even_after_jobs_ran(site):
     with site.backed_up():
         site.app(add("mails", 30) + add("small", 1) + "await fill('mixed');")
@@ -46,6 +47,7 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(site):
     assert (site.losses(), site.prune()) == ([], 0)
 
 
+@pytest.mark.slow
 def test_each_queue_and_loss_is_decided_separately(site):
     with site.backed_up():
         site.plant("large", 300)
@@ -92,6 +94,7 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(site):
     assert site.losses() == [({"orders": 100}, False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
 def test_older_data_is_a_loss_and_identical_data_is_not(site, package):
     delayed = f"{{ delay: {HOUR_MS} }}"
@@ -114,6 +117,7 @@ def test_older_data_is_a_loss_and_identical_data_is_not(site, package):
     assert site.losses() == [({"small": 3}, False), *unknown]
 
 
+@pytest.mark.slow
 def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(site):
     site.app(add("mails", 10))
     older = site.save()
@@ -130,6 +134,7 @@ def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(site):
         assert site.status()["problems"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flush", "lost"), [("FLUSHDB", {"small": 2}), ("flushall", {"large": 100, "small": 2})]
 )
@@ -177,6 +182,7 @@ def test_full_restore_clears_the_alarm(site):
     assert (site.unfinished("mails"), site.losses()) == (5, [])
 
 
+@pytest.mark.slow
 @only_stream
 def test_bull_jobs_that_may_have_run_are_kept_without_alarm(site):
     with site.backed_up():
@@ -201,6 +207,7 @@ def test_deleting_one_queue_is_a_loss(site):
     assert "an obliterate" in site.status()["problems"][0]
 
 
+@pytest.mark.slow
 @only_stream
 @pytest.mark.parametrize(("added", "left"), [(100, [({"mails": 50}, False)]), (0, [])])
 def test_loss_auto_accepted_by_an_earlier_release_still_counts(site, added, left):
@@ -211,16 +218,13 @@ def test_loss_auto_accepted_by_an_earlier_release_still_counts(site, added, left
     site.restart()
     with site.backed_up():
         site.plant("other", added)
-        wait_until(
-            lambda: (
-                site.server.call("INCR", "tick")
-                and getattr(
-                    segments.end_of(site.store, segments.chains(site.store)[-1])[0], "keys", 0
-                )
-                >= added
-            ),
-            "a key count",
-        )
+
+        def archived_keys():
+            site.server.call("INCR", "tick")
+            end = segments.end_of(site.store, segments.chains(site.store)[-1])[0]
+            return getattr(end, "keys", 0) or 0  # unset until the archiver has counted them
+
+        wait_until(lambda: archived_keys() >= added, "a key count")
     site.store.remove(layout.REVIEW)
     assert site.losses() == [({"mails": 50}, False)]
     site.store.create(f"{segments.chains(site.store)[-1].name}/{layout.ACCEPTED}", b"")

@@ -24,6 +24,7 @@ from tests.cluster.machine import argocd
 from tests.cluster.sentinel_load import under_load
 from tests.documents import ROOT
 from tests.support import loads
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.sentinels, pytest.mark.timeout(900)]
 
@@ -36,11 +37,20 @@ def members(deployed: Deployed) -> tuple[Member, ...]:
         return Group(cluster, spec).look()
 
 
-def fails_over(deployed: Deployed) -> bool:
-    """Whether all three sentinels answer, and no trace of a hand-over is left."""
-    return all(
-        one.sentinel and not (one.is_suspended or one.is_marked) for one in members(deployed)
-    )
+def await_failover_armed(deployed: Deployed) -> None:
+    """Wait until all three sentinels answer; then no trace of a hand-over may be left.
+
+    A sentinel can spin when another pod is replaced, until its liveness probe restarts it:
+    docs/decisions/sentinel.md#addresses.
+    """
+    group: list[Member] = []
+
+    def all_answer() -> bool:
+        group[:] = members(deployed)
+        return all(member.sentinel for member in group)
+
+    wait_until(all_answer, "all sentinels answer", seconds=120, every=1)
+    assert not [member for member in group if member.is_suspended or member.is_marked]
 
 
 def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
@@ -97,7 +107,7 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
         flows("hand-over")
         assert members(deployed)[0].role == "master"
         assert changed(json.loads(apply("sentinel", "--json").stdout)) == {"pod/redis-0": "resume"}
-        assert fails_over(deployed)
+        await_failover_armed(deployed)
 
         # It is interrupted again, and repeated.
         applying.spec(access=CLOSED)
@@ -116,7 +126,7 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
         applying.kubectl("delete", "pod", "redis-0", "--wait=false")
         apply("sentinel")
         flows("one to three, with stale volumes and a restart")
-        assert fails_over(deployed)
+        await_failover_armed(deployed)
         applying.kubectl("exec", "redis-1", "-c", "redis", "--", "ls", "/data/earlier-1")
         apply("single")
         flows("three to one")
@@ -153,6 +163,6 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
             flows = flowing(redis.log, tell)
             assert "one server becomes three" in follow("sentinel", "change the topology")
             flows("one to three by Git")
-            assert fails_over(kept.deployed)
+            await_failover_armed(kept.deployed)
             assert "A plain sync" in follow("single", "change the topology")
             flows("three to one by Git")

@@ -10,6 +10,7 @@ from sturdis.drill import ledger, run, scenario_files
 from sturdis.drill.events import Acknowledged, Done, Killed
 from sturdis.drill.ledger import Cause, Fate
 from sturdis.drill.load import log
+from sturdis.drill.load.plan import JobKind
 from sturdis.drill.report import Choices, outcome_lines
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.verdict import Outcome
@@ -37,7 +38,7 @@ def modules() -> str | None:
     return None if tiers.lacks("node") else str(tiers.ROOT / "examples/bullmq")
 
 
-def kills(**load: float) -> Scenario:
+def kills(**load) -> Scenario:
     shipped = scenario_files.find("kill-9")
     assert shipped.load
     changed = {"rate": RATE, "lock_duration": 2000, "stalled_interval": 1000, **load}
@@ -48,14 +49,16 @@ def kills(**load: float) -> Scenario:
     )
 
 
-def drilled(url: str, rounds: int, folder: Path | None = None, **load: float) -> Outcome:
+def drilled(url: str, rounds: int, folder: Path | None = None, **load) -> Outcome:
     """Kill the server of an `up` so often under load."""
     choices = Choices(target=url, modules=modules())
     return run.drill(kills(**load), choices, seed=9, rounds=rounds, folder=folder)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("server", "rounds"), ROUNDS)
+@pytest.mark.in_turns
 def test_kills_under_load_lose_no_acknowledged_job(server, rounds, tmp_path, tell):
     with running("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
         outcome = drilled(up.url, rounds, tmp_path / "log")
@@ -74,6 +77,7 @@ SLOW_FSYNC = 700
 2 s is over."""
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("compiler")
 def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
@@ -82,7 +86,10 @@ def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
     slow = slow_disk.library(tmp_path, "fdatasync", SLOW_FSYNC)
     server = program(tmp_path / "slow-server", f'LD_PRELOAD="{slow}" exec "{redis}" "$@"')
     with running("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
-        outcome = drilled(up.url, 6, tmp_path / "log", rate=50.0)
+        # A job that is retried can be lost after its start. If a stalled worker logs that start
+        # late, the ledger can only guess the kill, and so the age of the loss.
+        mix = tuple(kind for kind in JobKind if kind is not JobKind.RETRIED)
+        outcome = drilled(up.url, 6, tmp_path / "log", rate=50.0, mix=mix)
     tell(outcome_lines(outcome))
     # An fsync may begin between the last look at them and the kill, and a busy machine may stop the
     # server for a while; both are unknown.
@@ -94,6 +101,7 @@ def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
     assert outcome.account.duplicates[Cause.REPLAY] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, tell):
     data = str(tmp_path / "data")
@@ -119,6 +127,7 @@ def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, tell):
     assert not names & done
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_second_drill_counts_only_its_own_jobs(tmp_path):
     data = str(tmp_path / "data")
