@@ -54,6 +54,7 @@ def test_rejects_html_response(environ, words):
     assert "status 200 and text/html" in answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"{}", 200), (b"{", 200), (b"", 302)])
 def test_rejects_non_kubernetes_response(environ, body, status):
     with answering("application/json", body, status) as server:
@@ -77,6 +78,7 @@ READ = "cluster.get(Ref(POD, 'redis-0', 'redis'))['kind']"
 WATCH = "next(cluster.watch(POD, 'redis', seconds=10))['kind']"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ask", "busy", "printed"),
     [(READ, "1", "Pod"), (WATCH, "1", "Pod"), (READ, "3600", "cluster.refused")],
@@ -104,7 +106,9 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
         [*STURDIS, "cli", "--target", "redis://127.0.0.1:1", "ping"],
         env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "interrupted\n")
+    # From Python 3.12 on click sees the interrupt, and ends the line on which a terminal shows ^C.
+    said = "interrupted\n" if sys.version_info < (3, 12) else "\ninterrupted\n"
+    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", said)
 
 
 @pytest.mark.parametrize("manager", ["sturdis", "argocd-controller"])

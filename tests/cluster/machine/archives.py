@@ -90,7 +90,7 @@ def merged(path: str) -> str:
 def libraries(program: Path) -> tuple[str, ...]:
     """Give the libraries that a program needs, the loader among them; empty: it is static."""
     told = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
-    return tuple(word for word in told.split() if word.startswith("/"))
+    return tuple(os.path.normpath(word) for word in told.split() if word.startswith("/"))
 
 
 @dataclass(frozen=True)
