@@ -32,6 +32,9 @@ class Build:
     def _command(self, words):
         return [sys.executable, "-m", "sturdis", *map(str, words)]
 
+    def _start(self, words, **streams):
+        return subprocess.Popen(self._command(words), **streams, **self._place)
+
     def fail(self, *problems):
         raise AssertionError(*problems)
 
@@ -70,20 +73,19 @@ class Build:
     def up(self, *options):
         """Run `up` while the block runs, and yield the variables that it gives to a command."""
         waiting = ("--", "sh", "-c", "env; echo; exec sleep 3600")
-        command = self._command(("up", "--json", *FREE_PORTS, *options, *waiting))
+        words = ("up", "--json", *FREE_PORTS, *options, *waiting)
         log_file = self.folder / "up.log"
-        with (
-            log_file.open("w") as log,
-            subprocess.Popen(
-                command, stdout=subprocess.PIPE, stderr=log, text=True, **self._place
-            ) as process,
-        ):
+        reading, writing = os.pipe()
+        with log_file.open("w") as log, os.fdopen(reading) as output:
+            process = self._start(words, stdout=writing, stderr=log)
+            os.close(writing)
             try:
-                printed = "".join(itertools.takewhile(str.strip, process.stdout))
+                printed = "".join(itertools.takewhile(str.strip, output))
                 variables = dict(re.findall(r"(?m)^((?:REDIS|STURDIS)\w*)=(.*)", printed))
                 if not variables:
                     self.fail(f"up {options} does not serve: {printed}{log_file.read_text()}")
                 yield variables
             finally:
                 process.send_signal(signal.SIGTERM)
-                process.communicate()
+                output.read()
+                process.wait()

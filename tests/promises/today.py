@@ -6,5 +6,8 @@ from tests.support.servers import PATIENCE
 
 
 class Today(Build):
+    def _start(self, words, **streams):
+        return preloaded.Process(words, **streams, env=self.environ, cwd=self.folder)
+
     def attempt(self, *words):
         return preloaded.run(words, seconds=PATIENCE, env=self.environ, cwd=self.folder)

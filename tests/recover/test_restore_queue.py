@@ -90,6 +90,7 @@ def site(tmp_path):
         yield found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
     with site_of(tmp_path, package) as site:
@@ -113,11 +114,11 @@ def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
         assert [json.loads(line)["accident"] for line in listed] == [*accidents, "flushdb"]
 
 
+@pytest.mark.slow
 def test_undoes_obliterate_under_load_without_loss_or_duplicates(site):
     names = ("mails", "images", "reports")
-    site.app(
-        f"for (const one of {[*names]}) {{ produce(one); work(one, one == 'mails' ? 60 : 0) }}"
-    )
+    site.app("produce('mails', 30); work('mails', 120)")
+    site.app(f"for (const one of {[*names[1:]]}) {{ produce(one, 100); work(one) }}")
     site.app("await schedule('mails', 500)")
     wait_until(lambda: site.server.call("LLEN", "bull:mails:wait") > 40, "mails has a backlog")
     since = site.now()
@@ -172,6 +173,7 @@ def test_undoes_flush_under_load_without_loss_or_duplicates(site):
     assert max(Counter(job for one in names for job in ran[one]).values()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
 def test_restores_manually_deleted_keys(site, keys):
     site.app("await fill('mails')")
@@ -182,6 +184,7 @@ def test_restores_manually_deleted_keys(site, keys):
     assert site.content() == before
 
 
+@pytest.mark.slow
 def test_jobs_that_a_restore_has_merged_into_the_list_are_followed(site):
     site.app("for (let n = 0; n < 70; n++) await add('mails')")
     since = site.now()
@@ -194,6 +197,7 @@ def test_jobs_that_a_restore_has_merged_into_the_list_are_followed(site):
     assert site.content() == before
 
 
+@pytest.mark.slow
 def test_removed_jobs_are_listed_and_return_only_on_request(site):
     since = site.now()
     site.app("await (await add('mails')).remove(); await schedule('mails', 3600000)")
@@ -206,6 +210,7 @@ def test_removed_jobs_are_listed_and_return_only_on_request(site):
     assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
 
+@pytest.mark.slow
 def test_readded_deduplicated_job_is_restored_only_on_request(site):
     add = "await add('mails', { deduplication: { id: '%s' } });"
     site.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
@@ -216,6 +221,7 @@ def test_readded_deduplicated_job_is_restored_only_on_request(site):
     assert site.restore("--new-ids")["jobs"] == 1
 
 
+@pytest.mark.slow
 def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
@@ -235,6 +241,7 @@ def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
         assert why in answer.stderr
 
 
+@pytest.mark.slow
 def test_a_parent_in_another_queue_waits_for_its_children_again(site):
     site.app("await add('mails'); await addFlow('reports', 'mails')")
     before = site.content("reports"), site.content()
@@ -243,6 +250,7 @@ def test_a_parent_in_another_queue_waits_for_its_children_again(site):
     assert (site.content("reports"), site.content()) == before
 
 
+@pytest.mark.slow
 def test_restores_active_job_as_failed_and_keeps_the_pause(site):
     site.app("await add('mails'); await add('mails')")
     site.app("await new library.Worker('mails', null, { connection }).getNextJob('token')")
@@ -255,6 +263,7 @@ def test_restores_active_job_as_failed_and_keeps_the_pause(site):
     )
 
 
+@pytest.mark.slow
 def test_ambiguous_accidents_are_listed_and_none_is_chosen(site):
     site.app("await add('mails')")
     site.server.call("FLUSHALL")
@@ -281,6 +290,7 @@ def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
     assert (json.loads(earlier.stdout)["keys"], earlier.stderr) == (50, "")
 
 
+@pytest.mark.slow
 def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
     store, file = open_store(f"file://{tmp_path}/store"), str(tmp_path / "saved.jsonl")
     with start_server(tmp_path / "live", *SETTINGS) as server:
@@ -309,6 +319,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
         assert server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
 
 
+@pytest.mark.slow
 def test_a_queue_is_found_in_its_database_under_its_prefix(site):
     options = "{ connection: { ...connection, db }, prefix: '{app}' }"
     site.app(
@@ -324,6 +335,7 @@ def test_a_queue_is_found_in_its_database_under_its_prefix(site):
     assert [site.server.call_all(one)[1] for one in lengths] == [0, 1]
 
 
+@pytest.mark.slow
 def test_old_damage_does_not_end_the_search_for_an_accident(site):
     for code in ("await add('mails')", "await queue('mails').drain()", "await add('mails')"):
         site.app(code)

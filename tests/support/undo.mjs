@@ -53,11 +53,11 @@ function work(one, ms = 0) {
   workers.push(worker);
 }
 
-function produce(one) {
+function produce(one, pause = 15) {
   const loop = async () => {
     while (isProducing) {
       await add(one, { removeOnComplete: serial % 2 ? true : 20 });
-      await new Promise((resolve) => setTimeout(resolve, 15));
+      await new Promise((resolve) => setTimeout(resolve, pause));
     }
   };
   producers.push(loop());

@@ -171,7 +171,9 @@ def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None
     """Build a program, and give it all of its names."""
     first, *others = (target / name for name in names)
     partial = first.with_suffix(".partial")
-    environment = os.environ | {"CGO_ENABLED": "0", "GOFLAGS": FLAGS}
+    # The compiler is faster if it collects garbage only when it has to.
+    memory = {"GOGC": "off", "GOMEMLIMIT": "1GiB"}
+    environment = os.environ | memory | {"CGO_ENABLED": "0", "GOFLAGS": FLAGS}
     flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_stamp()}")
     done = subprocess.run(
         ["go", "build", *flags, "-o", partial, package],
