@@ -15,7 +15,8 @@ jobs:
       - name: The tag is the version of the code
         run: test "$GITHUB_REF_NAME" = "v$(PYTHONPATH=src python3 -c 'import sturdis; print(sturdis.__version__)')"
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server python3-venv
-      - run: make check
+      - run: make lint
+      - run: THOROUGH=1 make test-all
       - name: Wheel and source archive, the same bytes for the same commit
         run: |
           SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)

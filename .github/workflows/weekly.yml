@@ -1,0 +1,42 @@
+# All that a hosted runner can do. The test cluster, the trials of the image and of the npm package,
+# and the packages of trixie need root on Debian, so only .ci/run has them.
+name: weekly
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  trial:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: all tests, run: THOROUGH=1 make test-all }
+          - { name: newest Python, run: .ci/newest-python }
+          - { name: npm packages, run: make npm }
+          - { name: vulnerabilities, run: scripts/sbom --audit }
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+      - name: Install Ubuntu's packages, leave port 6379 free, and let tests mount small disks
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends age bubblewrap busybox-static haproxy \
+            nftables python3-venv redis-server shellcheck strace zstd
+          sudo systemctl stop redis-server haproxy
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install the tests' tools
+        run: |
+          make .venv/dev.stamp {examples/bullmq,examples/testing,tests/bullmq}/node_modules/.stamp
+          for tool in azurite checkov compose minio servers; do "scripts/$tool"; done
+          .venv/bin/python -m tests.cluster.machine build helm
+          make tiers
+      - run: ${{ matrix.run }}
