@@ -32,6 +32,7 @@ def manifests(draw: st.DrawFn) -> Manifest:
     return Manifest((*(base if some else ()), *before, *increments))
 
 
+@pytest.mark.slow
 @given(manifests())
 def test_manifest_round_trips(written):
     assert manifest.parse(written.write()) == written

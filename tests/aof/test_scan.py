@@ -25,6 +25,7 @@ def boundary(units: list[bytes], cut: int) -> int:
     return max(end for end in ends if end <= cut)
 
 
+@pytest.mark.slow
 @given(UNITS, st.data())
 def test_safe_end_follows_the_last_complete_unit(units, data):
     whole = b"".join(units)
@@ -45,6 +46,7 @@ def test_fast_regex_gives_the_same_result(units, data):
     )
 
 
+@pytest.mark.slow
 @given(UNITS, st.binary(max_size=30), CUTS)
 def test_chunking_does_not_change_the_result(units, rest, cuts):
     whole = b"".join(units) + rest

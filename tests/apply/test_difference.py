@@ -34,6 +34,7 @@ def test_an_object_does_not_differ_from_itself(one):
     assert readable_differences(one, copy.deepcopy(one)) == ()
 
 
+@pytest.mark.slow
 @given(one=OBJECT, other=OBJECT)
 def test_unequal_objects_have_a_difference(one, other):
     assert bool(readable_differences(one, other)) == (one != other)

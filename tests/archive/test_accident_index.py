@@ -193,6 +193,7 @@ def test_large_store_is_listed_rarely_except_after_a_flush(site, tmp_path):
         assert "3 jobs" in archiver.next(Shrunk).what
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
     store, name = open_store(str(tmp_path)), "20260101T000000.000Z-aaaaaaaa"

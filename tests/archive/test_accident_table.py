@@ -217,6 +217,7 @@ def test_one_command_accepts_every_drain_of_a_queue(site):
     assert site.prune() == 0
 
 
+@pytest.mark.slow
 def test_an_earlier_release_cannot_forget_a_drain(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))

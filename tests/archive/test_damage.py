@@ -51,6 +51,7 @@ def verify(site):
     return [*run.verify(str(site.store), lambda *_: None)]
 
 
+@pytest.mark.slow
 def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(site):
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)

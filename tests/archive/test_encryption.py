@@ -257,6 +257,7 @@ def test_newer_chains_work_without_the_old_key(site):
     check_that_prune_keeps_the_first(site)
 
 
+@pytest.mark.slow
 def test_ignores_recipient_named_only_in_the_marker(site):
     key, stranger = site.key.option, site.safe
     with archiving(site.server, opened(site, site.key)) as archiver:
@@ -357,6 +358,7 @@ def test_exports_can_be_encrypted_rotated_and_restored(site):
     assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 3
 
 
+@pytest.mark.slow
 def test_newer_exports_work_without_the_old_key(site):
     export_a_job(site, site.key)
     new = site.new.option

@@ -52,6 +52,7 @@ def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store
     assert link.answered < 1.3 * len(LARGE), "nothing large came twice"
 
 
+@pytest.mark.slow
 def test_a_download_that_makes_progress_survives_any_number_of_drops(link, store):
     store.create("large", LARGE)
     link.fault, link.after, link.times = "dropping", 200_000, 1000

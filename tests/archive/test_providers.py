@@ -94,6 +94,7 @@ def stand_in(provider="", certificate=None):
 KEYS = {"AWS_ACCESS_KEY_ID": "of-variable", "AWS_SECRET_ACCESS_KEY": "s"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("provider", "guarded"),
     [

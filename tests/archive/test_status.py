@@ -145,6 +145,7 @@ def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store)
         assert prove(TargetRequest(url(server)), str(store), None).differences == ()
 
 
+@pytest.mark.slow
 @embedded
 def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
     server.call("MSET", *range(100))

@@ -99,6 +99,7 @@ def test_kubectl_command_targets_the_deployment():
     assert PLAIN.kubectl("get", "pods") == "kubectl get pods"
 
 
+@pytest.mark.slow
 @given(words=st.lists(WORD, min_size=1))
 def test_quoted_names_round_trip_through_a_shell(words):
     assert shlex.split(shell_command(*words)) == words

@@ -94,6 +94,7 @@ def test_replaces_characters_invalid_in_xml():
     assert failure.attrib["message"] == "a\ufffdb\ufffd[31m\ufffd\ufffd\tc\nd"
 
 
+@pytest.mark.slow
 @given(TEXT, TEXT, TEXT)
 def test_an_error_is_a_case_of_its_own(what, why, do):
     suite = suite_of(junit.of_error(TargetError("target.silent", what, why=why, do=do)))

@@ -163,6 +163,7 @@ def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
         assert keeps_history(server) == "yes"
 
 
+@pytest.mark.slow
 def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
@@ -171,6 +172,7 @@ def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
         assert process.poll() is None
 
 
+@pytest.mark.slow
 def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         answer = sturdis("copy", str(tmp_path / "other"), "--target", url(server))

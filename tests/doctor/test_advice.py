@@ -342,6 +342,7 @@ def test_shared_config_file_is_not_rewritten(tmp_path, how):
     assert (tmp_path / "redis.conf").read_text() == conf
 
 
+@pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 def test_shared_folder_with_separate_files_is_healthy(tmp_path):
     named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))

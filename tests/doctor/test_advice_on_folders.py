@@ -180,6 +180,7 @@ def test_up_has_every_database_that_the_data_uses(tmp_path):
             wait_until(partial(_is_rewritten, up), "the rewrite")
 
 
+@pytest.mark.slow
 def test_converts_the_newer_of_two_files(tmp_path):
     with start_server(tmp_path / "data") as server:
         fill(server, "key", 7)
@@ -225,6 +226,7 @@ def forgotten(data: Path) -> None:
         fill(server, "key", 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_link", [False, True])
 def test_replaced_file_is_always_backed_up(tmp_path, is_link):
     data = tmp_path / "data"
@@ -262,6 +264,7 @@ def test_unreadable_folder_is_not_empty(tmp_path):
         assert checks["persistence.appendonly"] == "fail"
 
 
+@pytest.mark.slow
 def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
     data = tmp_path / "data"
     with start_server(data) as server:
@@ -277,6 +280,7 @@ def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
         assert checks["persistence.loaded"] == "n/a"
 
 
+@pytest.mark.slow
 def test_advised_snapshot_preserves_the_existing_one(tmp_path):
     with start_server(tmp_path / "other") as server:
         fill(server, "good", 20)
@@ -296,6 +300,7 @@ def test_advised_snapshot_preserves_the_existing_one(tmp_path):
         assert server.call("DBSIZE") == 20
 
 
+@pytest.mark.slow
 def test_older_aof_is_used_only_if_chosen(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF) as server:

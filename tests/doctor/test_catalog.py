@@ -71,6 +71,7 @@ def test_every_check_that_can_fail_is_declared():
     assert failing | set(FINDING_IDS.values()) <= REPORTED_BY_DOCTOR.keys()
 
 
+@pytest.mark.slow
 def test_every_declared_finding_is_reported_somewhere():
     in_source = set().union(*map(strings_in, modules()))
     assert not CATALOG.keys() - in_source - {check.id for check in CHECKS}

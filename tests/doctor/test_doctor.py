@@ -159,6 +159,7 @@ def again_and_again(act: Callable[[], object]) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.tier("compiler")
 @pytest.mark.tier("redis-8.0")
 def test_reports_currently_slow_disk(tmp_path):

@@ -47,6 +47,7 @@ def held(tmp_path):
         yield found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "what", "do"),
     [

@@ -191,6 +191,7 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     assert drill("undo").stdout == "nothing to undo\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "says"),
     [

@@ -49,6 +49,7 @@ class LeftBadly:
         raise DrillError("drill.load_failed", "a load did not end", why="it hung", do="look")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kills", "verdict"), [(1, Verdict.UNKNOWN), (99, Verdict.FAIL)])
 def test_teardown_error_hides_no_failure(kills, verdict, tmp_path):
     scenario = drill_scenario.read(KILLS % kills, source="kills.yaml")

@@ -282,6 +282,7 @@ def test_repair_removes_zeros_of_a_short_write_after_a_rewrite(tmp_path):
         assert fault.rig.call("MGET", "large", "n") == (b"y", b"2")
 
 
+@pytest.mark.slow
 @as_root
 def test_rewrite_on_a_full_disk_keeps_old_files_valid(tmp_path):
     with faulty(tmp_path, fault_options.DiskFullRewrite(), "embedded") as fault:

@@ -67,6 +67,7 @@ def test_a_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path
     assert told == [2, 0, 0, 0]
 
 
+@pytest.mark.slow
 def test_counts_changes_by_an_unguarded_server(tmp_path):
     with faulty(tmp_path, ServerDowngrade(to=VALKEY_8), VALKEY_9, guarded=False) as fault:
         fault.rig.call("SET", "a", "b")

@@ -386,6 +386,7 @@ def test_journal_catches_up_after_a_store_outage(server, site, app):
     assert site.restore("--all-queues")["jobs"] == 4
 
 
+@pytest.mark.slow
 def test_a_user_without_xread_still_gets_exports(server, site, app):
     app(add(2, LATER))
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-xread")

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.pure
 TIMES = st.integers(1_700_000_000_000, 1_700_000_000_040)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.sets(TIMES, min_size=1), st.sets(TIMES), TIMES, st.lists(TIMES, max_size=2))
 def test_pruning_keeps_every_export_that_a_kept_time_needs(complete, unfinished, since, kept):

@@ -79,6 +79,7 @@ def test_watch_gets_its_name_and_its_links(tmp_path):
     assert {"--name=shop (prod)", "--link=https://watch.example/$a"} <= set(command)
 
 
+@pytest.mark.slow
 def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
     spec = ARCHIVED | {"monitoring": {"watch": {"secret": "env"}}, "ignore": ["workers.none:$a"]}
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="http://127.0.0.1:1/s3cret")
@@ -92,6 +93,7 @@ def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
     assert "s3cret" not in (tmp_path / "compose.yaml").read_text()
 
 
+@pytest.mark.slow
 def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
     render(tmp_path / "one", {})
     render(tmp_path / "two", {"persistence": {"fsync": "always"}})

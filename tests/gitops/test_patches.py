@@ -39,6 +39,7 @@ def applied(document, operations):
     return document
 
 
+@pytest.mark.slow
 @given(TREES, TREES)
 def test_patch_turns_source_into_target(old, new):
     assert applied(old, manifests.patch(old, new)) == new

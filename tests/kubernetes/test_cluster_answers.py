@@ -45,6 +45,7 @@ current-context: there
     return written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", VERBS, ids=lambda words: words[0])
 def test_rejects_html_response(environ, words):
     with answering("text/html", b"<html>Please log in</html>") as server:
@@ -111,6 +112,7 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
     assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manager", ["sturdis", "argocd-controller"])
 def test_connection_names_the_deployed_secret(environ, manager):
     spec = Spec(access=Access(password_secret="of-the-team"))

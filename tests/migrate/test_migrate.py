@@ -331,6 +331,7 @@ def with_file(folder: Path) -> str:
     return str(script)
 
 
+@pytest.mark.slow
 def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
     program = with_file(tmp_path)
     with start_server(tmp_path / "target", *DURABLE) as new:
@@ -342,6 +343,7 @@ def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
             assert migrate(old, new).returncode == 0
 
 
+@pytest.mark.slow
 def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
     with start_server(tmp_path / "target", *DURABLE) as new:
         with start_server(tmp_path / "source", *AT_ONCE, *DURABLE) as old:

@@ -97,6 +97,7 @@ def test_interrupted_copy_is_completed_or_rolled_back(then, restarted):
         require_kept(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goal", GOALS)
 @pytest.mark.parametrize("then", GOALS)
 def test_interrupted_run_is_completed_or_rolled_back(goal, then):

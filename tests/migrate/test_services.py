@@ -42,6 +42,7 @@ def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, 
     return found
 
 
+@pytest.mark.slow
 @given(made(), LABELS, st.sampled_from(("redis", CLOSED)))
 def test_service_is_redirected_and_restored(service, labels, target):
     before = services.former(service, None)

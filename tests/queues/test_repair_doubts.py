@@ -66,6 +66,7 @@ def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path
     assert schedulers.count_dead(link, Queue("bull", "mails"), now_ms() + 60_000) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("events", "kind", "said"),
     [
@@ -111,6 +112,7 @@ def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_pa
     assert queues(link, "repair", "reports", *words, tmp_path / "second").returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["requeue", "drop"])
 @pytest.mark.parametrize("others", [600, 3_000])
 def test_lost_job_that_moved_deep_into_a_list_is_left_alone(link, tmp_path, choice, others):

@@ -137,6 +137,7 @@ def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
     assert sum(restore.read(file).jobs.total() for file in files) == 3000
 
 
+@pytest.mark.slow
 def test_server_crash_leaves_each_job_in_one_place(tmp_path):
     settings = ("--appendonly", "yes", "--appendfsync", "always")
     export = tmp_path / "jobs.jsonl"
@@ -167,6 +168,7 @@ def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
     assert server.call("ZCARD", "bull:mails:completed") == 10
 
 
+@pytest.mark.slow
 @pytest.mark.tier("cel")
 def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     finish(server, "mails", 100, state="failed")
@@ -223,6 +225,7 @@ def test_large_jobs_after_small_ones_are_read_in_batches(server):
             assert len(read[-1]) == at_once, names
 
 
+@pytest.mark.slow
 def test_concurrent_retries_run_each_job_once(server, tmp_path):
     done: Counter[str] = Counter()
 

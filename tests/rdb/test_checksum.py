@@ -25,6 +25,7 @@ def test_server_written_rdb_is_intact(server):
     assert data.startswith(str(verdict.format).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_one_wrong_bit_anywhere_is_found(server):
     data = bytearray(bases.write(server).jobs)
@@ -34,6 +35,7 @@ def test_one_wrong_bit_anywhere_is_found(server):
         data[at] ^= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_redis_6_base_has_trailing_commands(server):
     data = bases.write(server).jobs

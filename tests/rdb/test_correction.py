@@ -49,6 +49,7 @@ def test_up_to_three_bytes_are_restored(server, commands):
         assert file[:] == data + commands
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 @pytest.mark.parametrize("kind", KINDS)
 def test_other_damage_is_left_as_it_is(server, kind):

@@ -25,6 +25,7 @@ def test_frequencies_and_idle_times_are_skipped(server):
     assert elements(base.with_idle_times).keys() == keys
 
 
+@pytest.mark.slow
 @pytest.mark.tier("redis-8.8")
 def test_redis_8_8_writes_its_new_types():
     data = bases.write(matrix.BY_NAME["redis-8.8"].server).data

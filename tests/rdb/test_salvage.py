@@ -84,6 +84,7 @@ def test_server_loads_the_salvaged_rdb(server):
     assert len(loaded) > 0.8 * len(base.digests)
 
 
+@pytest.mark.slow
 @pytest.mark.xfail(raises=AssertionError, reason="a known limit: docs/repair.md#what-it-cannot-do")
 @pytest.mark.parametrize("server", [one for one in SERVERS if one.id == "redis-8.0"])
 def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server):
@@ -93,6 +94,7 @@ def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server):
     assert {key for _database, key in records(damaged)} <= {key for _db, key in records(data)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_lost_keys_are_named_where_their_names_are_readable(server):
     data = bases.write(server).jobs
@@ -215,6 +217,7 @@ def test_trailing_commands_are_left_to_the_caller(server):
     assert found.kept == found.announced
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     data = bases.write(server).jobs

@@ -161,6 +161,7 @@ def test_anonymous_address_keeps_the_endpoint():
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1)
 
 
+@pytest.mark.slow
 @seed(1)
 @given(
     st.builds(

@@ -349,6 +349,7 @@ def test_reports_parent_whose_active_child_is_restored_as_failed(
     succeed("queues", "check", newest.url)
 
 
+@pytest.mark.slow
 def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}", "--dry-run")

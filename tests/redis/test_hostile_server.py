@@ -91,6 +91,7 @@ def test_command_timeout_applies_until_the_reply_starts():
         assert bounded.recv_into(bytearray(10)) == 5
 
 
+@pytest.mark.slow
 def test_server_output_cannot_control_the_terminal():
     with liars.lying(liars.escapes) as address:
         leader, follower = pty.openpty()
@@ -146,6 +147,7 @@ def test_hostile_names_cannot_escape_printed_commands(tmp_path):
     assert not (tmp_path / "owned").exists()
 
 
+@pytest.mark.slow
 def test_reports_oversized_reply():
     with liars.lying(liars.endless_bulk) as address:
         port = int(address.rpartition(":")[2])

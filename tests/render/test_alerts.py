@@ -99,6 +99,7 @@ def test_series_survive_a_pod_address_change():
 names = st.text(st.characters(exclude_characters=":", exclude_categories=["Cs"]), min_size=1)
 
 
+@pytest.mark.slow
 @given(st.lists(names, unique=True, max_size=9))
 def test_queue_name_round_trips_through_the_script(queues):
     script = pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=tuple(queues))))
@@ -113,6 +114,7 @@ def as_lua_reads(text: str) -> str:
     return b"".join(raw).decode()
 
 
+@pytest.mark.slow
 def test_more_names_than_a_configmap_holds_are_refused():
     fits = tuple(f"{number:03}{'x' * 253}" for number in range(1000))
     assert len(pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=fits)))) > 256_000

@@ -186,6 +186,7 @@ def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
     promtool.assert_fires(groups, trials, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(), SPEC], ids=["defaults", "with-queues"])
 def test_promtool_finds_no_fault_with_the_rules(spec, tmp_path):
     rules = [alert.rule() for alert in monitoring.alerts(spec)]

@@ -14,6 +14,7 @@ from tests.support.tls_servers import Authority, start_tls_server
 pytestmark = pytest.mark.tier("redis-server")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHELLS)
 def test_the_probe_gives_the_server_its_renewed_certificate(name, tmp_path):
     shell = shells.shell(name, shutil.which("redis-server") or "", tmp_path / "image", client=True)

@@ -132,6 +132,7 @@ def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path)
         running.call("SCRIPT", "KILL")
 
 
+@pytest.mark.slow
 @every_server
 def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp_path):
     alone = ("--replicaof", f"{LOOPBACK} 1", "--replica-serve-stale-data", "no")
@@ -140,6 +141,7 @@ def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp
         assert probe.told.startswith("MASTERDOWN ")
 
 
+@pytest.mark.slow
 @every_server
 def test_probe_works_without_ping_permission(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):

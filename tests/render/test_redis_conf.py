@@ -59,6 +59,7 @@ def test_every_line_has_its_reason_and_source_above_it():
         assert not setting.startswith("#")
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.text(st.characters(exclude_characters="\x00", exclude_categories=["Cs"])), min_size=1

@@ -75,6 +75,7 @@ def test_rendered_files_are_replaced_and_removed_without_a_prompt(spec):
     assert sturdis("render", "-o", "out", "--check").returncode == 0
 
 
+@pytest.mark.slow
 def test_overwriting_an_edited_file_requires_confirmation(spec):
     sturdis("render", "-o", "out")
     edited = spec / "out" / BASE / "service.yaml"

@@ -108,6 +108,7 @@ def test_script_matches_python_on_base_compatibility(head, server, shell, data):
     assert code(run(shell, data)) == code_of_core(server, data)
 
 
+@pytest.mark.slow
 @every_image
 @pytest.mark.parametrize("name", [start_corpus.BASE, start_corpus.OF_REDIS_6])
 def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):

@@ -158,6 +158,7 @@ def test_undetectable_damage_is_counted_separately(some, tmp_path):
     assert line.limits == len(limits)
 
 
+@pytest.mark.slow
 def test_outcomes_are_added_up_by_kind(some, tmp_path):
     outcomes = [broken(some, tmp_path, mend) for mend in (fixing_alone, emptying)]
     (line,) = table.lines("redis 7.0.15", outcomes)

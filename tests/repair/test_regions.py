@@ -42,6 +42,7 @@ def test_intact_file_is_kept_entirely(units):
     assert part(text).kept == (Span(0, len(text)),)
 
 
+@pytest.mark.slow
 @given(WHOLE, st.data())
 def test_kept_data_is_valid_and_starts_with_the_safe_prefix(units, data):
     text = b"".join(units)

@@ -152,6 +152,7 @@ def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
         assert life.call("DBSIZE") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
     queues = [

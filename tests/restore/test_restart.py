@@ -253,6 +253,7 @@ def own_server(folder, default, *settings, server=CHECKING.server, port=0):
         one.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("row", matrix.params(matrix.ROWS))
 def test_restore_persists_on_master_replica_and_disk_without_default_user(row, tmp_path):

@@ -178,6 +178,7 @@ def test_up_restores_lost_data_from_its_archive(store, tmp_path):
         assert up.next_event("archive-following")["anew"], "a server on it goes on there"
 
 
+@pytest.mark.slow
 def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
     with running(*arguments) as up:

@@ -74,6 +74,7 @@ def test_handles_any_reply_from_a_port_in_use(reply):
         answering.join()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not FIRST_FREE_PORT, reason="this system lets everyone listen on every port")
 def test_rejects_privileged_port():
     answer = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")

@@ -116,6 +116,7 @@ def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wante
         assert one.verdict is Verdict.PASS or "bull:mails" in one.seen + one.do
 
 
+@pytest.mark.slow
 @given(name=st.sampled_from(sorted(INFO)), value=st.none() | WEIRD)
 def test_unexpected_info_field_never_crashes(name, value):
     changed = {key: text for key, text in INFO.items() if key != name}
@@ -125,6 +126,7 @@ def test_unexpected_info_field_never_crashes(name, value):
     assert {one.verdict for one in report.findings} <= set(SEVERITY)
 
 
+@pytest.mark.slow
 @given(name=st.sampled_from(sorted(CONFIG)), value=WEIRD)
 def test_unexpected_setting_never_crashes(name, value):
     report = checks.check(Spec(), configured(**{name: value}))

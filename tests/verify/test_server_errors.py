@@ -231,6 +231,7 @@ def test_advice_unpauses_writes(server):
     assert_jobs_flow(url_of(server))
 
 
+@pytest.mark.slow
 def test_reports_client_without_password_but_not_a_health_check(server):
     server.call("CONFIG", "SET", "requirepass", "right")
     url = f"redis://:right@{LOOPBACK}:{server.port}"

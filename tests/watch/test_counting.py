@@ -114,6 +114,7 @@ def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, t
         assert news() == ["jobs.lost"]
 
 
+@pytest.mark.slow
 def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
     names = [f"{{queue-{number}}}" for number in range(5)]
     with clustered(tmp_path, binaries.find_embedded()) as servers, ExitStack() as stack:

@@ -287,6 +287,7 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
     assert "unknown waiting" in texts(root, ".//figcaption")
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_troubled_queues_come_first_and_all_are_listed():
     queues = {f"bull:q{number}": IDLE for number in range(1000)}

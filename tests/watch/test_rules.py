@@ -219,6 +219,7 @@ def test_reports_every_stop_of_a_steady_producer():
         assert story.quietly(3) == {"producer.stopped"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hours", [[(4, 20)] * 4, [(10, 14)] * 4 + [(10, 62)], [(120, 48)] * 2],
     ids=["nightly batch", "office hours", "weekends"],

@@ -51,6 +51,7 @@ def news(watching, rounds=1):
     return [(one.kind, one.finding.id, one.finding.queue) for one in told if one.kind != "risk"]
 
 
+@pytest.mark.slow
 def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path):
     server.call_all([*waiting("mails", 3), *waiting("dead", 3)])
     with hook() as flaky, hook() as steady:
@@ -222,8 +223,8 @@ def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_t
     assert ("ann@example.com" in kept) is error_texts
 
 
-def ended(kind, jobs):
-    return [("XADD", "bull:mails:events", "*", "event", kind, "jobId", job) for job in jobs]
+def ended(kind, jobs, event_id="*"):
+    return [("XADD", "bull:mails:events", event_id, "event", kind, "jobId", job) for job in jobs]
 
 
 def fail_all(server):
@@ -287,13 +288,16 @@ def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
 
 @pytest.mark.slow
 def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
-    server.call_all(waiting("mails", 4000))
-    server.call_all(ended("completed", range(1000)))
+    def completed(count):
+        # A job that ends as a round begins counts for the next round too, which lowers the loss.
+        return ended("completed", range(count), f"{clock.now_ms() - 1000}-*")
+
+    server.call_all([*waiting("mails", 4000), ("DEL", "bull:mails:events"), *completed(1000)])
     with watcher(server, tmp_path, ["workers.none"]) as watching:
         news(watching)
-        server.call_all([("LTRIM", "bull:mails:wait", 0, 2799), *ended("completed", range(1200))])
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 2799), *completed(1200)])
         assert "jobs.lost" not in [name for _kind, name, _queue in news(watching)]
-        server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *ended("completed", range(1200))])
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *completed(1200)])
         assert ("event", "jobs.lost", "mails") in news(watching)
         assert "at least 1,500 of the 2,800 jobs" in watching.view.told[0].finding.seen
 

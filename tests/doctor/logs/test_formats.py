@@ -136,6 +136,7 @@ def test_truncated_export_is_undetermined():
     assert judged(b'[{"message": "up"}, {"mess').unseen[0].ids == ("logs.export",)
 
 
+@pytest.mark.slow
 def test_command_reads_several_logs(tmp_path):
     for name, content in {"a.log": LOG, "b.log": b"", "c.log": LOG + b"Error: no stock"}.items():
         (tmp_path / name).write_bytes(content)

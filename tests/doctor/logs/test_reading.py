@@ -193,6 +193,7 @@ def test_finds_errors_across_block_boundaries(offset, gap, size):
     assert result.lines == log.count(b"\n")
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_for_long_lines():
     scan([READONLY.encode()])
     tracemalloc.start()
