@@ -1,6 +1,8 @@
 """Data that the other server cannot hold is found before a move, or its way back, begins."""
 
+import itertools
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -172,6 +174,18 @@ def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
             assert keys == [b"bull:{mails}:meta", NOTE_KEY.encode()]
 
 
+def await_polls(server, count):
+    """Wait until others have sent INFO to a server so many more times."""
+    own_calls = itertools.count()
+
+    def polls():
+        calls = re.match(r"calls=(\d+)", server.info("commandstats")["cmdstat_info"])[1]
+        return int(calls) - next(own_calls)
+
+    enough = polls() + count
+    wait_until(lambda: polls() >= enough, "it is polled")
+
+
 @pytest.mark.slow
 class TestDragonflyByItsStandIn:
     @pytest.fixture
@@ -212,7 +226,8 @@ class TestDragonflyByItsStandIn:
         with ThreadPoolExecutor() as background:
             moving = background.submit(move)
             wait_until(lambda: old.info("replication")["connected_slaves"] == "1", "it follows")
-            wait_until(lambda: "cmdstat_info" in new.info("commandstats"), "it is watched")
+            # If it is promoted before `migrate` polls it, it is simply told to follow again.
+            await_polls(new, 10)
             new.call("REPLICAOF", "NO", "ONE")
             assert "no longer replicates" in moving.result(PATIENCE).stderr
         assert move("--copy").returncode == 0
