@@ -290,14 +290,38 @@ def test_a_damaged_length_hides_no_keys_that_follow(server):
     assert kept >= {at for at, _record in hidden[2:]}
 
 
-@pytest.mark.parametrize("server", ONE)
-def test_no_key_is_kept_without_its_expiry(server):
-    """BullMQ would wait for ever for a lock that stays."""
-    data = bases.write(server).jobs
-    truth = records(data)
-    at = next(at for at, record in truth.values() if re.match(rb"\xfc.{8}\x00", record, re.DOTALL))
-    begins = at + EXPIRY_BYTES
+def _damaged_before_a_lock(data, neighbour):
+    """Return the records of an RDB in which a lock follows `neighbour`, intact and after damage.
+
+    The server writes keys in another order each time.
+    """
+    at, lock = next(found for (_db, key), found in records(data).items() if key.endswith(b":lock"))
+    data = data[:at] + data[at + len(lock) :]
+    at, record = records(data)[0, neighbour]
+    at += len(record)
+    data = data[:at] + lock + data[at:]
     fake = b"\x00\x03odd\x14"  # a string of 20 bytes, which ends where the type of the key stands
-    start = begins - 20 - len(fake)
-    found = records(data[:start] + fake + data[start + len(fake) :])
+    start = at + EXPIRY_BYTES - 20 - len(fake)
+    return records(data), records(data[:start] + fake + data[start + len(fake) :])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ONE)
+def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
+    data = bases.write(server).jobs
+    for database, neighbour in [*records(data)][::3]:
+        if database == 0 and not neighbour.endswith(b":lock"):
+            truth, found = _damaged_before_a_lock(data, neighbour)
+            assert not [key for _db, key, _record in untrue(found, truth) if key.endswith(b":lock")]
+
+
+@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize(
+    "neighbour",
+    [b"bull:mails:meta", b"bull:mails:id"],
+    ids=["inside a record", "in place of a record"],
+)
+def test_no_key_is_kept_without_its_expiry(server, neighbour):
+    """BullMQ would wait for ever for a lock that stays."""
+    truth, found = _damaged_before_a_lock(bases.write(server).jobs, neighbour)
     assert not untrue(found, truth)

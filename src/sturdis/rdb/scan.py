@@ -65,7 +65,7 @@ _SEARCHED = 100
 
 
 def _require_no_records(reader: Reader, suspect: Record) -> None:
-    if _holds_records(reader, suspect):
+    if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - 9):
         raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
 
 
@@ -177,6 +177,9 @@ that Redis 4 and later do not write do not count.
 
 _TORN_EXPIRY = b"\x01\x00\x00"
 """The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
+
+_EXPIRY = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
+"""The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
 
 _FIELDS_LIKE_KEYS = 2
 """How many trailing fields of a damaged hash can be mistaken for string records."""
