@@ -360,6 +360,11 @@ class ServerActivity(Struct, frozen=True, dict=True):
     load: Load | None = None
     """CPU and command statistics; None if not measured."""
 
+    @property
+    def seen_queues(self) -> Sequence[QueueSamples]:
+        """The queues; none if they could not be read."""
+        return () if isinstance(self.queues, Unseen) else self.queues
+
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:
         """All connections, keyed by their name without the per-worker `:w:` suffix."""

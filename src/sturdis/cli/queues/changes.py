@@ -23,6 +23,7 @@ from sturdis.commands import Commands
 from sturdis.units import human_bytes, printable
 
 if TYPE_CHECKING:
+    from sturdis.bullmq.queues import Queue
     from sturdis.queues.clean import Cleaned, CleanPlan, Part
     from sturdis.redis.client import Link
 
@@ -93,6 +94,11 @@ def undo(commands: Commands, export: Path | None) -> str:
     if export is None:
         return ""
     return f"\n{commands.sturdis('queues restore', str(export.absolute()))}\n  puts them back"
+
+
+def queue_names(queue: "Queue") -> dict[str, object]:
+    """Return the fields that name a queue in JSON."""
+    return {"prefix": queue.prefix, "name": queue.name, "queue": queue.base}
 
 
 @contextmanager

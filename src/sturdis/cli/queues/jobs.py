@@ -15,6 +15,7 @@ from sturdis.cli.queues.changes import (
     ChangeOptions,
     ask,
     change_options,
+    queue_names,
     reporting_interrupt,
     undo,
 )
@@ -31,7 +32,6 @@ from sturdis.units import listed, printable, shortened
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from sturdis.bullmq.queues import Queue
     from sturdis.queues.change_rules import Plan
     from sturdis.queues.changes import Action
     from sturdis.queues.find import Found, Search, Unevaluated
@@ -241,7 +241,7 @@ def find(
         matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
     if output.json:
         jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
-        values = _names(named(queue)) | {
+        values = queue_names(named(queue)) | {
             "queue": queue,
             "searched": progress.total,
             "jobs": jobs_found,
@@ -459,7 +459,7 @@ def _change(
         file = how.file(action) if is_exported else None
         output.text(_plan(plan, file), err=True)
         ask(how, "no job was changed")
-        done = _names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
+        done = queue_names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
         undoing, stayed = undo(commands, file) if action == "remove" else "", {**plan.stayed}
         with reporting_interrupt(output, action, done, undoing), _Progress() as progress:
 
@@ -480,10 +480,6 @@ def _change(
 DONE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
 
 
-def _names(queue: "Queue") -> dict[str, object]:
-    return {"prefix": queue.prefix, "name": queue.name, "queue": queue.base}
-
-
 def _left_out(plan: "Plan", stayed: Mapping[bytes, str]) -> dict[str, object]:
     reasons = {"skipped": _reason_values(plan.skipped), "stayed": _reason_values(stayed)}
     return _unevaluated_values(plan.unevaluated) | reasons
@@ -492,7 +488,7 @@ def _left_out(plan: "Plan", stayed: Mapping[bytes, str]) -> dict[str, object]:
 def _show_plan(output: Output, server: str, plan: "Plan") -> None:
     if output.json:
         states = {state: len(places) for state, places in plan.selected.places.items()}
-        values = {"target": server, **_names(plan.queue), "jobs": states}
+        values = {"target": server, **queue_names(plan.queue), "jobs": states}
         output.value(values | {"searched_states": plan.states} | _left_out(plan, plan.stayed))
     else:
         output.text(_plan(plan, None))

@@ -1,19 +1,14 @@
 """`sturdis queues pause` and `resume`."""
 
-from typing import TYPE_CHECKING
-
 import click
 
-from sturdis.cli.queues.changes import logged
+from sturdis.cli.queues.changes import logged, queue_names
 from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
 from sturdis.cli.shared import completion
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK
-
-if TYPE_CHECKING:
-    from sturdis.bullmq.queues import Queue
 
 
 @click.command("pause", cls=TargetCommand)
@@ -41,7 +36,7 @@ def pause(
         with logged(output, "pause", server, log_entry):
             log_entry["changed"] = change_rules.pause(link, parsed, why, release)
     if output.json:
-        output.value({"target": server, **_names(parsed), **log_entry})
+        output.value({"target": server, **queue_names(parsed), **log_entry})
     else:
         # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
         # added some.
@@ -75,7 +70,7 @@ def resume(
         with logged(output, "resume", server, log_entry):
             log_entry["changed"] = change_rules.resume(link, parsed)
     if output.json:
-        output.value({"target": server, **_names(parsed), **log_entry})
+        output.value({"target": server, **queue_names(parsed), **log_entry})
     else:
         output.text(f"resumed {parsed}" if log_entry["changed"] else f"{parsed} was not paused")
     return OK
@@ -104,13 +99,9 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
     for gap in coverage.gaps:
         output.warning(f"more queues may be paused: {gap}")
     if output.json:
-        names = [_names(queue) | {"db": queue.db or 0} for queue in resumed]
+        names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
         output.value({"target": server, "queues": names, "gaps": [*coverage.gaps]})
     else:
         lines = "\n".join(f"resumed {queue}" for queue in resumed)
         output.text(lines or "found no queue that a restore has paused")
     return CHECK_FAILED if coverage.gaps else OK
-
-
-def _names(queue: "Queue") -> dict[str, object]:
-    return {"prefix": queue.prefix, "name": queue.name, "queue": queue.base}

@@ -76,7 +76,7 @@ def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
     for client in activity.reconnects:
         cut.setdefault(client.client.name.partition(":w:")[0], []).append(client.client)
     for queue in dict.fromkeys(
-        (*activity.listened_to, *(queue.queue for queue in _queues(activity)))
+        (*activity.listened_to, *(queue.queue for queue in activity.seen_queues))
     ):
         affected = [client for name in queue.worker_names for client in cut.get(name, ())]
         if affected := [client for client in affected if client.db == queue.db]:
@@ -204,13 +204,9 @@ def was_never_asked(activity: ServerActivity) -> bool:
     return bool(counted & {"eval", "evalsha"}) and counted.isdisjoint(WORKERS_WAIT_IN)
 
 
-def _queues(activity: ServerActivity) -> Sequence[QueueSamples]:
-    return () if isinstance(activity.queues, Unseen) else activity.queues
-
-
 def missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
-    queues, clients = _queues(activity), _clients(activity)
+    queues, clients = activity.seen_queues, _clients(activity)
     served = [queue for queue in queues if activity.workers_of(queue.queue)]
     # A queue of Bull adds jobs over the connection with which it also processes them.
     if any(queue.after.is_of_bull for queue in served):

@@ -146,7 +146,7 @@ def cpu_share(load: Load) -> float:
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
     load = activity.load
-    if load is None or load.seconds <= 0 or not (_queues(activity) or activity.listened_to):
+    if load is None or load.seconds <= 0 or not (activity.seen_queues or activity.listened_to):
         return
     used = usage(load)
     cause = (
@@ -174,7 +174,7 @@ def _limiter_load(
     load: Load, used: Mapping[str, Usage], activity: ServerActivity
 ) -> Diagnosis | str | None:
     """Explain jobs that are fetched only to be delayed; as a note if that takes little CPU."""
-    limited = [queue for queue in _queues(activity) if _defers_jobs(queue)]
+    limited = [queue for queue in activity.seen_queues if _defers_jobs(queue)]
     # Every fetched job leaves `active` by LREM, but only one that runs gets a lock by SET.
     fetched = min(_calls(used, "lrem"), _calls(used, "rpoplpush", *WORKERS_WAIT_IN))
     deferred = fetched - _calls(used, "set")
@@ -201,10 +201,6 @@ def _limiter_load(
             "waiting"
         ),
     ).about(queue.queue)
-
-
-def _queues(activity: ServerActivity) -> Sequence[QueueSamples]:
-    return () if isinstance(activity.queues, Unseen) else activity.queues
 
 
 def _calls(used: Mapping[str, Usage], *names: str) -> int:
@@ -290,14 +286,14 @@ def _jobs(feature: Feature, queue: QueueSamples) -> int:
 
 
 def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
-    queues = [queue for queue in _queues(activity) if _jobs(feature, queue) >= LONG_LIST]
+    queues = [queue for queue in activity.seen_queues if _jobs(feature, queue) >= LONG_LIST]
     return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
 
 
 def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
     """Return the queue of an entry's key. SLOWLOG does not record the database."""
     bases = {queue.base for queue in holding(entry.key.encode())}
-    return next((queue.queue for queue in _queues(activity) if queue.queue.base in bases), None)
+    return next((queue.queue for queue in activity.seen_queues if queue.queue.base in bases), None)
 
 
 def _diagnosis(
@@ -358,7 +354,7 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
         inner = sorted(used.keys() - set(SCRIPT.commands), key=lambda name: -used[name].seconds)
         evidence = f"the server used {share:.0%} of a core for {rate:,.0f} commands a second"
         counter = {
-            queue.name: queue.after.counter - queue.before.counter for queue in _queues(activity)
+            queue.name: queue.after.counter - queue.before.counter for queue in activity.seen_queues
         }
         added = sum(max(0, jobs) for jobs in counter.values())
         if 100 * _moves(used) < rate * load.seconds:
@@ -371,7 +367,7 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
             name = max(counter, key=counter.__getitem__)
             yield f"{evidence}; {counter[name] / added:.0%} of the new jobs went to {name}"
         elif busy := [
-            queue.name for queue in _queues(activity) if queue.after.counts.get("active")
+            queue.name for queue in activity.seen_queues if queue.after.counts.get("active")
         ]:
             yield f"{evidence}; workers are processing the jobs of {some(busy)}"
     elif is_polling and rate >= IDLE_COMMANDS and not _moves(used):

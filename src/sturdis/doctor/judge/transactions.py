@@ -89,7 +89,7 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
             return {}
         last = max(last, LAST_DATABASE)
     by_database: dict[int, list[QueueSamples]] = {}
-    for queue in () if isinstance(activity.queues, Unseen) else activity.queues:
+    for queue in activity.seen_queues:
         db = queue.queue.db
         if db and db not in used and filled >= set(range(db, last + 1)) and _is_as_restored(queue):
             by_database.setdefault(db, []).append(queue)
@@ -130,7 +130,7 @@ def _home(activity: ServerActivity, stranded: Sequence[QueueSamples]) -> int | N
     """Return the database in which these queues are in use; None for the target's own."""
     spare, bases = stranded[0].queue.db, {queue.queue.base for queue in stranded}
     of_workers = [client.db for queue in stranded for client in activity.named_for(queue.queue)]
-    others = () if isinstance(activity.queues, Unseen) else activity.queues
+    others = activity.seen_queues
     of_keys = [
         queue.queue.db
         for queue in others
