@@ -23,7 +23,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if not hasattr(config, "workerinput") and not config.getoption("collectonly"):
+    runs_none = config.getoption("collectonly") or config.getoption("setuponly")
+    if not hasattr(config, "workerinput") and not runs_none:
         config.pluginmanager.register(Account())
 
 

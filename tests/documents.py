@@ -57,7 +57,8 @@ def examples(path: Path) -> list[Example]:
 
 def needs_usual_ports(path: Path) -> bool:
     """Return whether an example listens on a port that others use, too."""
-    usual = re.compile("|".join(["make up", *map(str, tiers.USUAL_PORTS)]))
+    default_port = r"sturdis up\b(?!.*--(port|ephemeral))"
+    usual = re.compile("|".join(["make up", default_port, *map(str, tiers.USUAL_PORTS)]))
     return any(usual.search(example.command) for example in examples(path))
 
 

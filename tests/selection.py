@@ -8,6 +8,9 @@ from tests import tiers, turns
 
 THOROUGH = os.environ.get("THOROUGH", "") not in ("", "0")
 
+LEFT_OUT = pytest.StashKey[dict[str, int]]()
+"""How many tests were left out for each of the marks `slow` and `thorough`."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="leave out the tests marked slow")
@@ -15,24 +18,48 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def is_by_name(config: pytest.Config) -> bool:
     """Return whether tests are asked for by name. Those run even if slow, and on every server."""
-    return bool(config.getoption("keyword")) or any("::" in word for word in config.args)
+    keyword = config.getoption("keyword")
+    if keyword and not keyword.startswith("not "):
+        return True
+    return any("::" in argument for argument in config.args)
 
 
-def is_quick(config: pytest.Config) -> bool:
-    return config.getoption("quick") and not is_by_name(config)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
+    """Decide the turns among all tests, and count what is left out of those that -k has kept."""
+    if not (THOROUGH or is_by_name(config)):
+        waiting = _waiting_for_their_turn(items)
+        _deselect(config, items, lambda item: item.nodeid in waiting)
+    yield
+    is_quick = config.getoption("quick") and not is_by_name(config)
+    counts = {}
+    if is_quick or not THOROUGH:
+        counts["thorough"] = _deselect(config, items, _marked("thorough"))
+    if is_quick:
+        counts["slow"] = _deselect(config, items, _marked("slow"))
+    config.stash[LEFT_OUT] = counts
+    if hasattr(config, "workeroutput"):
+        config.workeroutput["left out"] = counts
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    unwanted = set() if THOROUGH else {"thorough"}
-    if is_quick(config):
-        unwanted = {"slow", "thorough"}
-    waiting = set() if THOROUGH or is_by_name(config) else _waiting_for_their_turn(items)
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node) -> None:
+    """Take the counts from a test process: the controlling one collects nothing."""
+    if counts := getattr(node, "workeroutput", {}).get("left out"):
+        node.config.stash[LEFT_OUT] = counts
+
+
+def _marked(name: str):
+    return lambda item: item.get_closest_marker(name) is not None
+
+
+def _deselect(config: pytest.Config, items: list[pytest.Item], is_unwanted) -> int:
     selected, deselected = [], []
     for item in items:
-        is_left_out = item.nodeid in waiting or any(map(item.get_closest_marker, unwanted))
-        (deselected if is_left_out else selected).append(item)
+        (deselected if is_unwanted(item) else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+    return len(deselected)
 
 
 def _waiting_for_their_turn(items: list[pytest.Item]) -> set[str]:

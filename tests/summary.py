@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 
+from sturdis.units import counted
 from tests import matrix, selection, tiers
 
 FIGURES = "figures"
@@ -45,8 +46,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             for text in _values(report, FIGURES):
                 terminalreporter.line(text)
     lines = [*_servers(terminalreporter.stats.get("passed", [])), *_missing_tiers(reports)]
-    if selection.is_quick(config):
-        lines.append("not run: the slow tests; make test-all adds them")
+    left_out = config.stash.get(selection.LEFT_OUT, {})
+    if count := left_out.get("slow"):
+        lines.append(f"not run: {counted(count, 'slow test')}; make test-all runs them")
+    if count := left_out.get("thorough"):
+        lines.append(f"not run: {counted(count, 'exhaustive test')}; they need THOROUGH=1")
     for line in lines:
         terminalreporter.line(textwrap.fill(line, 100, subsequent_indent=" " * 9))
 
@@ -66,6 +70,6 @@ def _missing_tiers(reports: Iterable[pytest.TestReport]) -> Iterator[str]:
     if lacks:
         commonest = Counter(tier for lacked in lacks for tier in lacked).most_common()
         yield (
-            f"not run: all or part of {len(lacks)} tests, for lack of "
+            f"not run: all or part of {counted(len(lacks), 'test')}, for lack of "
             f"{', '.join(tier for tier, _count in commonest)}; make tiers says how to get them"
         )

@@ -147,7 +147,7 @@ def helm() -> str | None:
 
 
 def _helm() -> str:
-    return "" if helm() else "no helm (python -m tests.cluster.machine build helm)"
+    return "" if helm() else "no helm (.venv/bin/python -m tests.cluster.machine build helm)"
 
 
 def compose() -> str | None:

@@ -15,6 +15,7 @@ jobs:
       - name: The tag is the version of the code
         run: test "$GITHUB_REF_NAME" = "v$(PYTHONPATH=src python3 -c 'import sturdis; print(sturdis.__version__)')"
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server python3-venv
+      - run: sudo systemctl stop redis-server # examples of the manual listen on its port
       - run: make lint
       - run: THOROUGH=1 make test-all
       - name: Wheel and source archive, the same bytes for the same commit

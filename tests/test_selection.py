@@ -1,0 +1,47 @@
+"""Which tests a run leaves out, and that its summary says so."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.tiers import ROOT
+
+pytestmark = [pytest.mark.pure, pytest.mark.slow]
+
+SUITE = """
+import pytest
+
+def test_quick(): pass
+
+@pytest.mark.slow
+def test_long(): pass
+
+@pytest.mark.thorough
+def test_every_form(): pass
+"""
+
+SLOW, EXHAUSTIVE = "1 slow test", "1 exhaustive test"
+
+
+@pytest.mark.parametrize(
+    ("options", "thorough", "passed", "named"),
+    [
+        (["--quick", "-p", "xdist", "-n", "1"], "", 1, [SLOW, EXHAUSTIVE]),
+        (["--quick", "-k", "long"], "", 1, []),
+        (["--quick", "-k", "not form"], "", 1, [SLOW]),
+        ([], "0", 2, [EXHAUSTIVE]),
+        ([], "1", 3, []),
+    ],
+)
+def test_summary_names_what_was_left_out(tmp_path, options, thorough, passed, named):
+    (tmp_path / "test_it.py").write_text(SUITE)
+    plugins = ("--disable-plugin-autoload", "-p", "tests.selection", "-p", "tests.summary")
+    printed = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", *plugins, *options],
+        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT), "THOROUGH": thorough},
+        capture_output=True, text=True, check=True,
+    ).stdout  # fmt: skip
+    assert f"\n{passed} passed" in printed
+    assert [kind for kind in (SLOW, EXHAUSTIVE) if f"not run: {kind};" in printed] == named
