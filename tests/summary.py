@@ -1,6 +1,5 @@
 """A pytest plugin for the closing summary: which servers ran, and what did not run."""
 
-import os
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -32,7 +31,7 @@ def tell(
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     config = terminalreporter.config
-    if "PYTEST_XDIST_WORKER" in os.environ or config.getoption("collectonly"):
+    if hasattr(config, "workerinput") or config.getoption("collectonly"):
         return
     reports = [
         report
