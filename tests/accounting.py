@@ -77,6 +77,7 @@ class Account:
             self.ended.add(report.nodeid)
         if report.failed:
             self.failed.add(report.nodeid)
+        # pytest reports an expected failure as a skip, but it has run and need not run again.
         if not report.passed and not hasattr(report, "wasxfail"):
             self.passed.discard(name_of(report))
         elif report.when == "call":
