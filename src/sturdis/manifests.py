@@ -34,6 +34,10 @@ class Kind(Struct, frozen=True):
         """Its name in RBAC: statefulsets.apps."""
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
+    def manifest(self, **fields: Any) -> Manifest:
+        """Return an object of this kind, with the fields in the given order."""
+        return {"apiVersion": self.api_version, "kind": self.kind, **fields}
+
 
 NAMESPACE = Kind("", "v1", "Namespace", "namespaces", namespaced=False)
 NODE = Kind("", "v1", "Node", "nodes", namespaced=False)

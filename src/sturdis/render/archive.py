@@ -63,40 +63,34 @@ def _archiver(spec: Spec, store: str) -> Manifest:
     """Return the Deployment. Two archivers would conflict, so the old one stops first."""
     labels = selector(spec) | metadata.client_label(spec) | spec.labels
     annotations = {"annotations": spec.annotations} if spec.annotations else {}
-    return {
-        "apiVersion": manifests.DEPLOYMENT.api_version,
-        "kind": manifests.DEPLOYMENT.kind,
-        "metadata": _meta(spec, workload.scanner_annotations(_scanner_exceptions(spec))),
-        "spec": {
+    return manifests.DEPLOYMENT.manifest(
+        metadata=_meta(spec, workload.scanner_annotations(_scanner_exceptions(spec))),
+        spec={
             "replicas": 1,
             "selector": {"matchLabels": selector(spec)},
             "strategy": {"type": "Recreate"},
             "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec, store)},
         },
-    }
+    )
 
 
 def _service(spec: Spec) -> Manifest:
     """Return the Service by which the server's pod finds the archive."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": _meta(spec),
-        "spec": {
+    return manifests.SERVICE.manifest(
+        metadata=_meta(spec),
+        spec={
             "type": "ClusterIP",
             "selector": selector(spec),
             "ports": [network.port(COMPONENT, workload.ARCHIVE_PORT)],
         },
-    }
+    )
 
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": _meta(spec),
-        "spec": {
+    return manifests.NETWORK_POLICY.manifest(
+        metadata=_meta(spec),
+        spec={
             "podSelector": {"matchLabels": selector(spec)},
             "policyTypes": ["Ingress"],
             "ingress": [
@@ -109,7 +103,7 @@ def _network_policy(spec: Spec) -> Manifest:
                 }
             ],
         },
-    }
+    )
 
 
 def _proof(spec: Spec) -> Manifest:
@@ -131,16 +125,14 @@ def _proof(spec: Spec) -> Manifest:
         "activeDeadlineSeconds": pod_scripts.PROOF_SECONDS,
         "template": {"metadata": {"labels": labels}, "spec": pod},
     }
-    return {
-        "apiVersion": manifests.CRON_JOB.api_version,
-        "kind": manifests.CRON_JOB.kind,
-        "metadata": metadata.meta(
+    return manifests.CRON_JOB.manifest(
+        metadata=metadata.meta(
             spec,
             metadata.proof_name(spec),
             component=COMPONENT,
             annotations=workload.scanner_annotations(workload.broken_rules(spec)),
         ),
-        "spec": {
+        spec={
             "schedule": PROOF_TIME,
             "startingDeadlineSeconds": pod_scripts.PROOF_SECONDS,
             "concurrencyPolicy": "Forbid",
@@ -148,7 +140,7 @@ def _proof(spec: Spec) -> Manifest:
             "failedJobsHistoryLimit": 1,
             "jobTemplate": {"spec": job},
         },
-    }
+    )
 
 
 def first_proof(cron_job: Manifest) -> Manifest:
@@ -161,12 +153,10 @@ def first_proof(cron_job: Manifest) -> Manifest:
     # As its controller, the CronJob records the success, and removes the Job in due time.
     owner = {key: cron_job[key] for key in ("apiVersion", "kind")}
     owner |= {"name": name, "uid": cron_job["metadata"]["uid"], "controller": True}
-    return {
-        "apiVersion": manifests.JOB.api_version,
-        "kind": manifests.JOB.kind,
-        "metadata": {"name": f"{name}-first", "namespace": namespace, "ownerReferences": [owner]},
-        "spec": job,
-    }
+    return manifests.JOB.manifest(
+        metadata={"name": f"{name}-first", "namespace": namespace, "ownerReferences": [owner]},
+        spec=job,
+    )
 
 
 def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:

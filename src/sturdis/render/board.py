@@ -58,47 +58,39 @@ def _selector(spec: Spec) -> dict[str, str]:
 
 def _config_map(spec: Spec) -> Manifest:
     script = (pkgutil.get_data("sturdis.render.scripts", SCRIPT) or b"").decode()
-    return {
-        "apiVersion": "v1",
-        "kind": manifests.CONFIG_MAP.kind,
-        "metadata": metadata.meta(spec, name(spec)),
-        "data": {SCRIPT: script},
-    }
+    return manifests.CONFIG_MAP.manifest(
+        metadata=metadata.meta(spec, name(spec)),
+        data={SCRIPT: script},
+    )
 
 
 def _service(spec: Spec) -> Manifest:
-    port = {"name": "http", "protocol": "TCP", "port": PORT, "targetPort": "http"}
-    return {
-        "apiVersion": "v1",
-        "kind": manifests.SERVICE.kind,
-        "metadata": metadata.meta(spec, name(spec)),
-        "spec": {"type": "ClusterIP", "selector": _selector(spec), "ports": [port]},
-    }
+    port = network.port("http", PORT)
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, name(spec)),
+        spec={"type": "ClusterIP", "selector": _selector(spec), "ports": [port]},
+    )
 
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits the same clients to bull-board as to the server."""
     ports = [{"protocol": "TCP", "port": "http"}]
-    return {
-        "apiVersion": manifests.NETWORK_POLICY.api_version,
-        "kind": manifests.NETWORK_POLICY.kind,
-        "metadata": metadata.meta(spec, name(spec)),
-        "spec": {
+    return manifests.NETWORK_POLICY.manifest(
+        metadata=metadata.meta(spec, name(spec)),
+        spec={
             "podSelector": {"matchLabels": _selector(spec)},
             "policyTypes": ["Ingress"],
             "ingress": [{"from": network.clients(spec), "ports": ports}],
         },
-    }
+    )
 
 
 def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
     digest = hashlib.sha256(config["data"][SCRIPT].encode()).hexdigest()
     labels = _selector(spec) | metadata.client_label(spec) | spec.labels
-    return {
-        "apiVersion": manifests.DEPLOYMENT.api_version,
-        "kind": manifests.DEPLOYMENT.kind,
-        "metadata": metadata.meta(spec, name(spec), annotations=dict(_broken_rules(image))),
-        "spec": {
+    return manifests.DEPLOYMENT.manifest(
+        metadata=metadata.meta(spec, name(spec), annotations=dict(_broken_rules(image))),
+        spec={
             "replicas": 1,
             "selector": {"matchLabels": _selector(spec)},
             "template": {
@@ -109,7 +101,7 @@ def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
                 "spec": _pod(spec, image),
             },
         },
-    }
+    )
 
 
 def _pod(spec: Spec, image: str) -> Manifest:

@@ -7,6 +7,7 @@ from itertools import chain
 import msgspec
 from msgspec import Struct
 
+from sturdis import manifests
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, monitoring
 from sturdis.render.monitoring import INTERVAL
@@ -55,13 +56,11 @@ def dashboard(spec: Spec) -> Manifest:
     """Return the ConfigMap with the dashboard."""
     encoded = msgspec.json.encode(model(spec), order="sorted")
     text = msgspec.json.format(encoded, indent=2).decode()
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": metadata.meta(spec, name(spec), more_labels=LABEL),
+    return manifests.CONFIG_MAP.manifest(
+        metadata=metadata.meta(spec, name(spec), more_labels=LABEL),
         # The sidecar copies the files of all namespaces into one folder.
-        "data": {f"{spec.namespace}-{spec.name}.json": f"{text}\n"},
-    }
+        data={f"{spec.namespace}-{spec.name}.json": f"{text}\n"},
+    )
 
 
 def model(spec: Spec) -> Manifest:

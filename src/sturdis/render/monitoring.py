@@ -119,12 +119,10 @@ def prometheus_rule(spec: Spec) -> Manifest:
         "name": f"{spec.namespace}.{spec.name}",
         "rules": [alert.rule(spec.monitoring.runbook_url) for alert in alerts(spec)],
     }
-    return {
-        "apiVersion": manifests.PROMETHEUS_RULE.api_version,
-        "kind": manifests.PROMETHEUS_RULE.kind,
-        "metadata": metadata.meta(spec, spec.name),
-        "spec": {"groups": [group]},
-    }
+    return manifests.PROMETHEUS_RULE.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"groups": [group]},
+    )
 
 
 def alerts(spec: Spec) -> Iterator[Alert]:
@@ -513,11 +511,9 @@ def service_monitor(spec: Spec) -> Manifest:
     copied = {"instance": "__meta_kubernetes_pod_name"}
     if metadata.is_replicated(spec):
         copied["node"] = "__meta_kubernetes_pod_node_name"
-    return {
-        "apiVersion": manifests.SERVICE_MONITOR.api_version,
-        "kind": manifests.SERVICE_MONITOR.kind,
-        "metadata": metadata.meta(spec, spec.name),
-        "spec": {
+    return manifests.SERVICE_MONITOR.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={
             "selector": {"matchLabels": metadata.labels(spec, metadata.HEADLESS)},
             "endpoints": [
                 {
@@ -534,4 +530,4 @@ def service_monitor(spec: Spec) -> Manifest:
                 }
             ],
         },
-    }
+    )

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from sturdis import manifests
 from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, workload
@@ -15,10 +16,8 @@ def namespace(spec: Spec) -> Manifest:
     Argo CD never deletes it, since it contains the claim with the data.
     """
     level = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
-    return {
-        "apiVersion": "v1",
-        "kind": "Namespace",
-        "metadata": {
+    return manifests.NAMESPACE.manifest(
+        metadata={
             "name": spec.namespace,
             "labels": {metadata.MANAGED_BY: metadata.MANAGER, **level, **spec.labels},
             "annotations": {
@@ -26,7 +25,7 @@ def namespace(spec: Spec) -> Manifest:
                 "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
             },
         },
-    }
+    )
 
 
 def service(spec: Spec) -> Manifest:
@@ -44,12 +43,10 @@ def service(spec: Spec) -> Manifest:
     elif metadata.is_replicated(spec):
         routing["ports"] = [port("sentinel", SENTINEL_PORT)]
         routing = {"publishNotReadyAddresses": True} | routing
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": metadata.meta(spec, spec.name),
-        "spec": {"type": "ClusterIP", **routing},
-    }
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"type": "ClusterIP", **routing},
+    )
 
 
 def pod_service(spec: Spec, number: int) -> Manifest:
@@ -60,27 +57,23 @@ def pod_service(spec: Spec, number: int) -> Manifest:
     name = metadata.pod_name(spec, number)
     # kube-score does not know the pod-name label that the StatefulSet controller adds.
     ignored = {"kube-score/ignore": "service-targets-pod"}
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": metadata.meta(spec, name, component=metadata.MEMBER, annotations=ignored),
-        "spec": {
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, name, component=metadata.MEMBER, annotations=ignored),
+        spec={
             "type": "ClusterIP",
             # Members of a group must find each other in order to become ready.
             **({"publishNotReadyAddresses": True} if metadata.is_replicated(spec) else {}),
             "selector": metadata.selector(spec) | {"statefulset.kubernetes.io/pod-name": name},
             "ports": client_ports(spec),
         },
-    }
+    )
 
 
 def headless_service(spec: Spec) -> Manifest:
     """Return the Service for the pod's DNS name and for metrics, also while the pod is unready."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
-        "spec": {
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
+        spec={
             "type": "ClusterIP",
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
@@ -90,7 +83,7 @@ def headless_service(spec: Spec) -> Manifest:
                 port("metrics", workload.exporter_port(spec)),
             ],
         },
-    }
+    )
 
 
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
@@ -116,11 +109,9 @@ def network_policy(spec: Spec) -> Manifest:
     if metadata.is_replicated(spec):
         admitted.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
     prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS}}
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": metadata.meta(spec, spec.name),
-        "spec": {
+    return manifests.NETWORK_POLICY.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={
             "podSelector": {"matchLabels": metadata.selector(spec)},
             "policyTypes": ["Ingress"],
             "ingress": [
@@ -134,7 +125,7 @@ def network_policy(spec: Spec) -> Manifest:
                 *([_from_archive(spec)] if spec.archive.store else []),
             ],
         },
-    }
+    )
 
 
 def _from_archive(spec: Spec) -> Manifest:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
 
+from sturdis import manifests
 from sturdis.errors import SpecError
 from sturdis.manifests import (
     CLAIM,
@@ -129,21 +130,19 @@ NAME = "longhorn-replicated"
 
 def storage_class() -> Manifest:
     """Return the StorageClass: three replicas; volumes can grow, and outlive their claims."""
-    return {
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "StorageClass",
-        "metadata": {"name": NAME},
-        "provisioner": "driver.longhorn.io",
-        "allowVolumeExpansion": True,
-        "reclaimPolicy": "Retain",
-        "volumeBindingMode": "Immediate",
-        "parameters": {
+    return manifests.STORAGE_CLASS.manifest(
+        metadata={"name": NAME},
+        provisioner="driver.longhorn.io",
+        allowVolumeExpansion=True,
+        reclaimPolicy="Retain",
+        volumeBindingMode="Immediate",
+        parameters={
             "numberOfReplicas": "3",
             "staleReplicaTimeout": "30",
             "fsType": "ext4",
             "dataLocality": "best-effort",
         },
-    }
+    )
 
 
 NAMESPACE = "argocd"

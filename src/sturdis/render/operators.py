@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from msgspec import Struct
 
-from sturdis import liveness, units
+from sturdis import liveness, manifests, units
 from sturdis import spec as specs
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
@@ -224,12 +224,10 @@ def redis_operator(spec: Spec) -> OperatorResources:
     """
     _refuse_unsupported(spec, "operator")
     name = f"{spec.name}-replication"
-    config = {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": _metadata(spec, f"{name}-config"),
-        "data": {CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
-    }
+    config = manifests.CONFIG_MAP.manifest(
+        metadata=_metadata(spec, f"{name}-config"),
+        data={CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
+    )
     return OperatorResources(
         costs=_operator_costs(spec),
         objects=(config, _replication(spec, name, config), _sentinel(spec, name, config)),
@@ -461,12 +459,10 @@ def dragonfly(spec: Spec) -> OperatorResources:
             f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
         ),
         objects=(
-            {
-                "apiVersion": "v1",
-                "kind": "ConfigMap",
-                "metadata": _metadata(spec, probes["name"]),
-                "data": {"liveness-check.sh": ANSWERS},
-            },
+            manifests.CONFIG_MAP.manifest(
+                metadata=_metadata(spec, probes["name"]),
+                data={"liveness-check.sh": ANSWERS},
+            ),
             _client_policy(spec, name),
             _dragonfly(spec, name, probes),
         ),
@@ -479,16 +475,14 @@ def _client_policy(spec: Spec, name: str) -> Manifest:
     The operator's own admits only its namespace, and must stay: it guards the admin port.
     """
     pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": _metadata(spec, f"{name}-clients"),
-        "spec": {
+    return manifests.NETWORK_POLICY.manifest(
+        metadata=_metadata(spec, f"{name}-clients"),
+        spec={
             "podSelector": {"matchLabels": pods},
             "policyTypes": ["Ingress"],
             "ingress": [{"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}],
         },
-    }
+    )
 
 
 def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:

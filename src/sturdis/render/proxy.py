@@ -60,8 +60,7 @@ def objects(spec: Spec) -> dict[str, Manifest]:
 
 
 def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
-    head = {"apiVersion": kind.api_version, "kind": kind.kind}
-    return head | {"metadata": metadata.meta(spec, name(spec))} | fields
+    return kind.manifest(metadata=metadata.meta(spec, name(spec))) | fields
 
 
 def _network_policy(spec: Spec) -> Manifest:

@@ -94,12 +94,10 @@ def _identity(spec: Spec, number: int) -> str:
 
 def disruption_budget(spec: Spec) -> Manifest:
     """Return the PodDisruptionBudget: at most one pod is missing when nodes are drained."""
-    return {
-        "apiVersion": DISRUPTION_BUDGET.api_version,
-        "kind": DISRUPTION_BUDGET.kind,
-        "metadata": metadata.meta(spec, spec.name),
-        "spec": {"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
-    }
+    return DISRUPTION_BUDGET.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
+    )
 
 
 def apart(spec: Spec) -> Manifest:

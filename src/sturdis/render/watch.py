@@ -50,12 +50,10 @@ def _selector(spec: Spec) -> dict[str, str]:
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy, which admits nobody; it does not apply to a port-forward."""
-    return {
-        "apiVersion": manifests.NETWORK_POLICY.api_version,
-        "kind": manifests.NETWORK_POLICY.kind,
-        "metadata": metadata.meta(spec, name(spec), component=COMPONENT),
-        "spec": {"podSelector": {"matchLabels": _selector(spec)}, "policyTypes": ["Ingress"]},
-    }
+    return manifests.NETWORK_POLICY.manifest(
+        metadata=metadata.meta(spec, name(spec), component=COMPONENT),
+        spec={"podSelector": {"matchLabels": _selector(spec)}, "policyTypes": ["Ingress"]},
+    )
 
 
 def _deployment(spec: Spec) -> Manifest:
@@ -64,17 +62,15 @@ def _deployment(spec: Spec) -> Manifest:
     labels = selector | metadata.client_label(spec) | spec.labels
     annotations = {"annotations": spec.annotations} if spec.annotations else {}
     skipped = workload.scanner_annotations(_scanner_exceptions(spec))
-    return {
-        "apiVersion": manifests.DEPLOYMENT.api_version,
-        "kind": manifests.DEPLOYMENT.kind,
-        "metadata": metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped),
-        "spec": {
+    return manifests.DEPLOYMENT.manifest(
+        metadata=metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped),
+        spec={
             "replicas": 1,
             "selector": {"matchLabels": selector},
             "strategy": {"type": "Recreate"},
             "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec)},
         },
-    }
+    )
 
 
 def container(spec: Spec) -> Manifest:

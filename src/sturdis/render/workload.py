@@ -85,12 +85,7 @@ def config_map(spec: Spec) -> Manifest:
         files[RESTORE] = pod_scripts.restore_script(spec, place)
     if spec.monitoring.queues:
         files[pod_scripts.FILE] = pod_scripts.queue_script(spec)
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": metadata.meta(spec, name(spec)),
-        "data": files,
-    }
+    return manifests.CONFIG_MAP.manifest(metadata=metadata.meta(spec, name(spec)), data=files)
 
 
 COMMENTS = {
@@ -204,11 +199,9 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             broken_rules(spec)
         )
         pod_annotations = {CONFIG_DIGEST: config_digest(config)} | pod_annotations
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "metadata": metadata.meta(spec, spec.name, annotations=annotations),
-        "spec": {
+    return manifests.STATEFUL_SET.manifest(
+        metadata=metadata.meta(spec, spec.name, annotations=annotations),
+        spec={
             "replicas": len(metadata.pod_numbers(spec)),
             **({"minReadySeconds": STEADY_SECONDS} if metadata.is_replicated(spec) else {}),
             "serviceName": metadata.headless_name(spec),
@@ -229,7 +222,7 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             },
             **({} if spec.storage.existing_claim else _claim_templates(spec)),
         },
-    }
+    )
 
 
 def has_start_script(manifest: Manifest) -> bool:
@@ -519,15 +512,13 @@ def from_secret(variable: str, secret: str, key: str, *, optional: bool = False)
 def _claim_templates(spec: Spec) -> Manifest:
     """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
     class_name = specs.storage_class(spec)
-    template = {
-        "apiVersion": manifests.CLAIM.api_version,
-        "kind": manifests.CLAIM.kind,
-        "metadata": {"name": "data", "labels": metadata.selector(spec)},
-        "spec": {
+    template = manifests.CLAIM.manifest(
+        metadata={"name": "data", "labels": metadata.selector(spec)},
+        spec={
             "accessModes": ["ReadWriteOnce"],
             **({"storageClassName": class_name} if class_name else {}),
             "volumeMode": "Filesystem",
             "resources": {"requests": {"storage": units.canonical_bytes(specs.storage_size(spec))}},
         },
-    }
+    )
     return {"volumeClaimTemplates": [template]}
