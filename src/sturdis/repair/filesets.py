@@ -17,6 +17,7 @@ from sturdis.aof import consistency, guard
 from sturdis.aof import manifest as manifests
 from sturdis.aof.consistency import FileFacts
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry, ManifestError
+from sturdis.bullmq.text import to_text
 
 _NAME = re.compile(
     r"(?P<stem>.+)\.(?P<number>[1-9][0-9]{0,17})\.(?:(?P<base>base)\.(?:rdb|aof)|incr\.aof)"
@@ -53,7 +54,7 @@ def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
 
     For a base only the leading annotation counts: its events are older than the file.
     """
-    entry = _entry_of(_text(name))
+    entry = _entry_of(to_text(name))
     if entry is not None and entry.kind is FileKind.BASE:
         annotation = _TIMESTAMP.match(text)
         return (
@@ -136,7 +137,7 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
     """
     files = {file.name: file for file in present}
     manifest = _read_manifest(text, files)
-    entries = [entry for entry in map(_entry_of, map(_text, files)) if entry]
+    entries = [entry for entry in map(_entry_of, map(to_text, files)) if entry]
     bases = sorted(
         (entry for entry in entries if entry.kind is FileKind.BASE), key=_number, reverse=True
     )
@@ -193,7 +194,7 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
 
 def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
     """Return how an entry contradicts its file name; empty if it does not."""
-    name = _text(entry.name)
+    name = to_text(entry.name)
     implied = _entry_of(name)
     if implied is None:
         return "" if entry.name in files else f"it names {name}, which no server writes"
@@ -214,7 +215,7 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
         next((entry.name for entry in present if entry.sequence > absent.sequence), b"")
         for absent in missing
     )
-    names = [_text(entry.name) for entry in missing]
+    names = [to_text(entry.name) for entry in missing]
     return FileSet(
         None if base_lost else base,
         tuple(present),
@@ -252,10 +253,11 @@ def _by_names(
     while doubtful_end < len(in_base) and in_base[doubtful_end] is None:
         doubtful_end += 1
     doubtful = increments[first_kept:doubtful_end]
-    skipped = ", ".join(_text(entry.name) for entry in increments[:first_kept])
+    skipped = ", ".join(to_text(entry.name) for entry in increments[:first_kept])
     description = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
     notes = tuple(
-        f"{_text(entry.name)}: kept, although the base may already contain it" for entry in doubtful
+        f"{to_text(entry.name)}: kept, although the base may already contain it"
+        for entry in doubtful
     )
     yield _file_set(base, increments[first_kept:], description, notes)
     if doubtful:
@@ -364,7 +366,7 @@ def renamed(
 
 def highest_number(found: FileSet, present: Collection[bytes]) -> int:
     """Return the highest sequence number in use."""
-    matches = (_NAME.fullmatch(_text(name)) for name in present)
+    matches = (_NAME.fullmatch(to_text(name)) for name in present)
     numbers = [int(match["number"]) for match in matches if match]
     return max([*numbers, *map(_number, found.loaded)], default=0)
 
@@ -380,7 +382,7 @@ def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEn
 
 
 def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
-    match = _NAME.fullmatch(_text(old.name))
+    match = _NAME.fullmatch(to_text(old.name))
     stem = match["stem"] if match else guard.SINGLE_FILE
     name = f"{stem}.{number}.{kind}".encode(errors="surrogateescape")
     return ManifestEntry(name, number, old.kind)
@@ -388,7 +390,3 @@ def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
 
 def _number(entry: ManifestEntry) -> int:
     return entry.sequence
-
-
-def _text(name: bytes) -> str:
-    return name.decode(errors="surrogateescape")

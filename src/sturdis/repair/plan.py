@@ -10,6 +10,7 @@ from sturdis.aof import guard
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.aof.resp import Span
 from sturdis.bullmq.keys import LONGEST_ID
+from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.repair import filesets, jobs, mending, regions, snapshots
 from sturdis.repair.filesets import FileSet
 from sturdis.repair.jobs import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
@@ -200,7 +201,7 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     texts = list(_increments(files, parts))
     mended = mending.mend(texts, arities, deep=deep)
     snapshot = parts.snapshot
-    changed = {_encoded(file.name) for file in mended.files if file.changed}
+    changed = {to_bytes(file.name) for file in mended.files if file.changed}
     rdbs: set[bytes] = set()
     if snapshot is not None and files.base is not None:
         rdbs.add(files.base.name)
@@ -208,12 +209,12 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
         if snapshot.state is not BaseState.WHOLE:
             changed.add(files.base.name)
     elif _is_misnamed(files.base):
-        changed.add(_encoded(mended.files[0].name))
+        changed.add(to_bytes(mended.files[0].name))
     taken = {*parts.texts, *(entry.name for entry in files.loaded)}
     entries = filesets.renamed(files, changed | {files.increments[-1].name}, taken, rdbs)
     contents: dict[bytes, Chunks | bytes] = {}
     for file, text in zip(mended.files, texts, strict=True):
-        name = _encoded(file.name)
+        name = to_bytes(file.name)
         head = snapshot if name in rdbs else None
         stays = name not in changed and name in parts.texts
         content = name if stays else functools.partial(_chunks, head, file, text.text)
@@ -238,11 +239,11 @@ def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
         start = snapshot.end if snapshot else 0
         lost = snapshot is not None and snapshot.state.lacks_records
         text = parts.texts[files.base.name]
-        yield Increment(_text(files.base.name), text, lost, start, parts.correcting)
+        yield Increment(to_text(files.base.name), text, lost, start, parts.correcting)
     for number, entry in enumerate(files.increments):
         follows_loss = (lost and number == 0) or entry.name in files.gap_before
         text = parts.texts.get(entry.name, b"")
-        yield Increment(_text(entry.name), text, follows_loss, correcting=parts.correcting)
+        yield Increment(to_text(entry.name), text, follows_loss, correcting=parts.correcting)
 
 
 def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> BaseState:
@@ -275,7 +276,7 @@ def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | 
         return None
     contents: dict[bytes, Chunks | bytes] = {}
     for file in draft.mending.files:
-        name = _encoded(file.name)
+        name = to_bytes(file.name)
         contents[name] = name
         if file.gaps:
             beginning = Span(0, file.gaps[0].start)
@@ -289,11 +290,11 @@ def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
     """Yield the plan of each file; `sizes` are those of the new files, in bytes."""
     new = {old: name for name, old in draft.former.items()}
     for file in draft.mending.files:
-        becomes = new[_encoded(file.name)]
+        becomes = new[to_bytes(file.name)]
         kept = file.pieces.kept
         added = max(0, sizes.get(becomes, kept) - kept)
         yield FilePlan(
-            file.name, _text(becomes), file.gaps, kept, file.units, added, len(file.corrections)
+            file.name, to_text(becomes), file.gaps, kept, file.units, added, len(file.corrections)
         )
 
 
@@ -301,7 +302,7 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
     """Return the original files, without the incomplete tail of an interrupted write."""
     contents: dict[bytes, Chunks | bytes] = {}
     for file in draft.mending.files:
-        name = _encoded(file.name)
+        name = to_bytes(file.name)
         text = draft.parts.texts.get(name, b"")
         last = file.gaps[-1] if file.gaps else None
         is_torn = last and last.end == len(text) and last.kind is not GapKind.CORRUPT
@@ -376,11 +377,3 @@ def losses(
             lost[jobs.key_name(queue.db, queue.base)] = count
     names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
     return Losses(lost, draft.snapshot.missing if draft.snapshot else {}, names)
-
-
-def _encoded(name: str) -> bytes:
-    return name.encode(errors="surrogateescape")
-
-
-def _text(name: bytes) -> str:
-    return name.decode(errors="surrogateescape")

@@ -11,6 +11,7 @@ from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import Manifest
 from sturdis.bullmq.keys import Numbers
+from sturdis.bullmq.text import to_text
 from sturdis.errors import DataError
 from sturdis.invocation import sturdis
 from sturdis.rdb import checksum
@@ -216,7 +217,8 @@ class Planner:
             for entry, old in zip(new_entries, manifest.loaded, strict=True)
         }
         new_names = {
-            _text(old.name): _text(new_entries[old is not files.base].name) for old in files.loaded
+            to_text(old.name): to_text(new_entries[old is not files.base].name)
+            for old in files.loaded
         }
         plans = (
             repair_plan.read_over(file, new_names[file.name])
@@ -441,10 +443,6 @@ class Planner:
             do=f"{sturdis()} repair DIR --server PATH, with the release that wrote the folder, and "
             "with its modules; the folder is unchanged",
         )
-
-
-def _text(name: bytes) -> str:
-    return name.decode(errors="surrogateescape")
 
 
 def _last_log_line(log: str) -> str:

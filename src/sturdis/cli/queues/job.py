@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from sturdis.bullmq.queues import DELAY_UNIT
-from sturdis.bullmq.text import escaped
+from sturdis.bullmq.text import escaped, to_text
 from sturdis.queues import undo_file
 from sturdis.queues.data_filter import UnevaluableError, loads
 from sturdis.queues.lookup import JobDetail
@@ -28,7 +28,7 @@ VALUES = {"data": b"data", "options": b"opts", "progress": b"progress", "result"
 
 def text(found: JobDetail) -> str:
     """Return a job's details as text."""
-    head = f"job {escaped(_text(found.job.id))} of {found.queue}: {found.state or 'in no state'}"
+    head = f"job {escaped(to_text(found.job.id))} of {found.queue}: {found.state or 'in no state'}"
     rows = (f"{label:<{LABEL}}{_cut(escaped(value))}" for label, value in _rows(found) if value)
     return "\n".join((head, *rows))
 
@@ -40,27 +40,27 @@ def _cut(value: str) -> str:
 
 def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
     fields = detail.job.fields
-    yield "name", _text(fields.get(b"name", b""))
+    yield "name", to_text(fields.get(b"name", b""))
     yield from ((label, _time(fields.get(name, b""))) for label, name in TIMES.items())
     if (due := _due_ms(detail)) is not None:
         yield "due", _time(b"%d" % due)
     options = _decoded(detail, b"opts")
     allowed = options.get("attempts") if isinstance(options, dict) else None
     yield "attempts", f"{_attempts(detail)} of {allowed or 1}"
-    yield from ((label, _text(fields.get(name, b""))) for label, name in VALUES.items())
-    yield "error", _text(fields.get(b"failedReason", b""))
+    yield from ((label, to_text(fields.get(name, b""))) for label, name in VALUES.items())
+    yield "error", to_text(fields.get(b"failedReason", b""))
     traces = _decoded(detail, b"stacktrace")
     if isinstance(traces, list) and traces:
         yield from _listed("stack", [line.strip() for line in str(traces[-1]).split("\n")])
-    logs = [*map(_text, detail.job.more.get("logs", ()))]
+    logs = [*map(to_text, detail.job.more.get("logs", ()))]
     earlier = [f"({len(logs) - SHOWN:,} earlier lines: --json)"] if len(logs) > SHOWN else []
     yield from _listed("logs", earlier + logs[-SHOWN:], most=SHOWN + 1)
-    yield "parent", _text(fields.get(b"parentKey", b""))
+    yield "parent", to_text(fields.get(b"parentKey", b""))
     if children := detail.children:
         counts = Counter(child.status for child in children)
         yield "children", ", ".join(f"{count:,} {status}" for status, count in counts.items())
         lines = (
-            f"{child.status:<10}{_text(child.key)}  {printable(_text(child.result))}"
+            f"{child.status:<10}{to_text(child.key)}  {printable(to_text(child.result))}"
             for child in children
         )
         yield from _listed("", [line.rstrip() for line in lines])
@@ -73,15 +73,11 @@ def _listed(label: str, lines: list[str], most: int = SHOWN) -> Iterator[tuple[s
         yield "", f"and {len(lines) - most:,} more: --json"
 
 
-def _text(value: bytes) -> str:
-    return value.decode(errors="surrogateescape")
-
-
 def _time(stored: bytes) -> str:
     try:
         return f"{datetime.fromtimestamp(int(stored) / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     except (ValueError, OverflowError, OSError):
-        return _text(stored)
+        return to_text(stored)
 
 
 def _due_ms(detail: JobDetail) -> int | None:
@@ -101,7 +97,7 @@ def _decoded(detail: JobDetail, name: bytes) -> object:
         value = loads(name.decode(), stored, int, float)
         json.dumps(value, allow_nan=False)
     except (UnevaluableError, ValueError, RecursionError):
-        return _text(stored)
+        return to_text(stored)
     return value
 
 
@@ -111,14 +107,18 @@ def values(found: JobDetail) -> dict[str, object]:
     texts = {"name": b"name", "error": b"failedReason", "parent": b"parentKey"}
     return {
         **undo_file.values(found.queue, found.state or "unknown", found.job),
-        **{key: _text(fields[name]) if name in fields else None for key, name in texts.items()},
+        **{key: to_text(fields[name]) if name in fields else None for key, name in texts.items()},
         **{key: _decoded(found, name) for key, name in VALUES.items()},
         "attempts": _attempts(found),
         "due": _due_ms(found),
         "stacktrace": _decoded(found, b"stacktrace") or [],
-        "logs": [*map(_text, found.job.more.get("logs", ()))],
+        "logs": [*map(to_text, found.job.more.get("logs", ()))],
         "children": [
-            {"key": _text(child.key), "status": child.status, "result": _text(child.result) or None}
+            {
+                "key": to_text(child.key),
+                "status": child.status,
+                "result": to_text(child.result) or None,
+            }
             for child in found.children
         ],
     }
