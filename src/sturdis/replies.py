@@ -63,10 +63,14 @@ def text(reply: Reply) -> str:
     return reply.decode(errors="replace") if isinstance(reply, bytes) else str(reply)
 
 
+def array(reply: Reply) -> tuple[Reply, ...]:
+    """Return the elements of an array; empty: the reply is not an array."""
+    return reply if isinstance(reply, tuple) else ()
+
+
 def strings(reply: Reply) -> tuple[bytes, ...]:
     """Return the strings in an array; empty: the reply is not an array."""
-    items = reply if isinstance(reply, tuple) else ()
-    return tuple(item for item in items if isinstance(item, bytes))
+    return tuple(item for item in array(reply) if isinstance(item, bytes))
 
 
 def mapping(reply: Reply) -> dict[bytes, bytes]:

@@ -13,7 +13,7 @@ from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
 from sturdis.redis import queues as redis_queues
 from sturdis.redis.client import Link, ask, info, steps
-from sturdis.replies import Command, Reply, count, text
+from sturdis.replies import Command, Reply, array, count, text
 from sturdis.units import printable
 
 AT_ONCE = 1_000
@@ -204,7 +204,7 @@ def _field_expiries(
     names = tuple(_words(fields))
     read, write = ("HTTL", "HEXPIRE") if dialect.to_dragonfly else ("HPEXPIRETIME", "HPEXPIREAT")
     (expiries,) = ask(source, [(read, key, "FIELDS", len(names), *names)])
-    for name, expiry in zip(names, expiries if isinstance(expiries, tuple) else (), strict=False):
+    for name, expiry in zip(names, array(expiries), strict=False):
         if count(expiry) == EXPIRED:  # The field expired after its value was read.
             yield ("HDEL", key, name)
         elif count(expiry) != LASTS:
@@ -253,7 +253,7 @@ def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Comma
     yield ("XSETID", key, last, *counters)
     if count(stream.get("groups")):
         (groups,) = ask(source, [("XINFO", "GROUPS", key)])
-        for group in map(fields_of, _items(groups)):
+        for group in map(fields_of, array(groups)):
             yield from _group(source, key, group, dialect)
 
 
@@ -266,11 +266,11 @@ def _group(
     counter = ("ENTRIESREAD", read) if isinstance(read, int) and dialect.has_counters else ()
     yield ("XGROUP", "CREATE", key, name, text(group["last-delivered-id"]), *counter)
     (consumers,) = ask(source, [("XINFO", "CONSUMERS", key, name)])
-    for consumer in map(fields_of, _items(consumers)):
+    for consumer in map(fields_of, array(consumers)):
         yield ("XGROUP", "CREATECONSUMER", key, name, *_words((consumer["name"],)))
     start = "-"
-    while pending := _items(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
-        for entry, owner, idle, deliveries in map(_items, pending):
+    while pending := array(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
+        for entry, owner, idle, deliveries in map(array, pending):
             # Dragonfly takes the number after IDLE for a point in time.
             delivered = int(time.time() * 1000) - count(idle)
             since = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
@@ -279,13 +279,9 @@ def _group(
             start = f"({text(entry)}"
 
 
-def _items(reply: Reply) -> Sequence[Reply]:
-    return reply if isinstance(reply, tuple) else ()
-
-
 def fields_of(reply: Reply) -> dict[str, Reply]:
     """Return a reply of names and values as a mapping; an error gives an empty one."""
-    words = _items(reply)
+    words = array(reply)
     return dict(zip(map(text, words[::2]), words[1::2], strict=True))
 
 

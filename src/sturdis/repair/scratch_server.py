@@ -23,7 +23,7 @@ from sturdis.redis.client import Link, ask
 from sturdis.redis.queues import JobIds
 from sturdis.repair import jobs
 from sturdis.repair.jobs import JobLastSeen, QueueJobs, QueueSurvey, Resolution
-from sturdis.replies import ErrorReply, Reply, text
+from sturdis.replies import ErrorReply, Reply, array, text
 from sturdis.scratch import EndedError
 from sturdis.servers import Server
 
@@ -40,18 +40,18 @@ def write_commands(link: Link) -> dict[bytes, int]:
     An arity is the number of words, or its minimum if negative.
     """
     arities: dict[bytes, int] = {}
-    for command in _array(link.call("COMMAND")):
-        name, arity, *_rest = _array(command) or (None, None)
+    for command in array(link.call("COMMAND")):
+        name, arity, *_rest = array(command) or (None, None)
         if isinstance(name, bytes) and isinstance(arity, int) and _writes(command):
             arities[name.upper()[:NAME_BYTES]] = arity
     return arities
 
 
 def _writes(command: Reply) -> bool:
-    parts = _array(command)
-    if len(parts) > _FLAGS and _WRITING & {*_array(parts[_FLAGS])}:
+    parts = array(command)
+    if len(parts) > _FLAGS and _WRITING & {*array(parts[_FLAGS])}:
         return True
-    return len(parts) > _SUBCOMMANDS and any(map(_writes, _array(parts[_SUBCOMMANDS])))
+    return len(parts) > _SUBCOMMANDS and any(map(_writes, array(parts[_SUBCOMMANDS])))
 
 
 def survey_queues(link: Link) -> QueueSurvey:
@@ -123,17 +123,13 @@ def _orphan_states(
     states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
     answers = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
     for (queue, job), fields, waits, has_priorities in answers:
-        values = [value if isinstance(value, bytes) else None for value in _array(fields)]
+        values = [value if isinstance(value, bytes) else None for value in array(fields)]
         if values[0] is None:  # every job has a timestamp, so this is another hash
             continue
         states[queue][job] = jobs.state_by_hash(
             values, waits=waits == 1, has_priorities=has_priorities == 1
         )
     return states
-
-
-def _array(reply: Reply) -> Sequence[Reply]:
-    return reply if isinstance(reply, tuple) else ()
 
 
 MARK = "sturdis:repair:mark"

@@ -23,7 +23,7 @@ from sturdis.jobs import lists
 from sturdis.local import clock
 from sturdis.redis.client import Link, NoRoomError, ask_each
 from sturdis.redis.events import extent, newest
-from sturdis.replies import Command, Reply, count, strings, text, texts
+from sturdis.replies import Command, Reply, array, count, strings, text, texts
 from sturdis.units import shortened
 
 SECONDS = 4.0
@@ -189,7 +189,7 @@ def _commands(queue: Queue, jobs: int) -> dict[str, Command]:
 def _without_jobs(
     reply: Mapping[str, Reply], latest: Sequence[bullmq_events.Event], now_ms: int
 ) -> History:
-    concurrency, most, duration = (*map(count, _items(reply["meta"])), 0, 0, 0)[:3]
+    concurrency, most, duration = (*map(count, array(reply["meta"])), 0, 0, 0)[:3]
     return History(
         events=tuple(_event(entry, now_ms) for entry in reversed(latest)),
         limits=Limits(
@@ -260,7 +260,7 @@ def _job_commands(queue: Queue, job: str) -> tuple[Command, ...]:
 def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> Job | None:
     """Return a job from the replies to `_job_commands`; None if it has no data."""
     values, expiry, lock = replies
-    fields = {name: value or b"" for name, value in zip(FIELDS, _items(values), strict=False)}
+    fields = {name: value or b"" for name, value in zip(FIELDS, array(values), strict=False)}
     if len(fields) < len(FIELDS) or not fields["timestamp"]:
         return None
     options, left = _options(fields["opts"]), seconds_left(expiry)
@@ -319,7 +319,3 @@ def _age(at_ms: Reply, now_ms: int) -> float | None:
     """Return the seconds since a Unix time in ms; None if it is missing, or no such time."""
     is_time = isinstance(at_ms, bytes) and at_ms.isdigit() and len(at_ms) < len(str(2**63))
     return (now_ms - count(at_ms)) / 1000 if is_time and count(at_ms) else None
-
-
-def _items(reply: Reply) -> tuple[Reply, ...]:
-    return reply if isinstance(reply, tuple) else ()
