@@ -26,6 +26,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Seconds, StageLine
 from sturdis.commands import Commands
 from sturdis.errors import TargetError
+from sturdis.units import counted, human_bytes, listed
 
 if TYPE_CHECKING:
     from sturdis.migrate.plan import Goal
@@ -247,8 +248,6 @@ LEADING_BY_PROXY = (("wait", "clients connect again at the old address, and wait
 
 
 def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
-    from sturdis.units import human_bytes
-
     survey = planned.survey
     old, new = planned.source, planned.target
     if planned.master_name:
@@ -258,8 +257,8 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
         for name, origin in zip((old, new), planned.origins, strict=True)
     )
     size = (
-        f"{human_bytes(survey.used)} with {_count(survey.jobs, 'job')}"
-        f" in {_count(len(survey.queues), 'queue')}, {_count(len(survey.clients), 'client')}"
+        f"{human_bytes(survey.used)} with {counted(survey.jobs, 'job')}"
+        f" in {counted(len(survey.queues), 'queue')}, {counted(len(survey.clients), 'client')}"
     )
     steps = {
         "move": _move_steps(planned, forward=forward),
@@ -301,7 +300,7 @@ def _move_steps(planned: "MovePlan", *, forward: bool) -> tuple[tuple[str, str],
         ("", "one keeps its data, and refuses them"),
     ]
     if replicas := survey.replicas[0]:
-        steps.append(("wait", f"for {_count(replicas, 'replica')} of the new server"))
+        steps.append(("wait", f"for {counted(replicas, 'replica')} of the new server"))
     return (*steps, ("not moved", "users, passwords and settings: the new server keeps its own"))
 
 
@@ -325,13 +324,7 @@ def _lines(*lines: tuple[str, str]) -> str:
     return "\n".join(f"{what:<11}{text}" for what, text in lines)
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}{'' if number == 1 else 's'}"
-
-
 def _text(moved: "Moved") -> str:
-    from sturdis.units import listed
-
     planned = moved.plan
     current, previous = planned.target, planned.source
     if planned.goal.value == "abort":
@@ -345,7 +338,7 @@ def _text(moved: "Moved") -> str:
     if moved.paused:
         lines.append(("paused", f"writes waited for {moved.paused:.2f} s"))
     if moved.strays:
-        jobs = _count(moved.strays, "job")
+        jobs = counted(moved.strays, "job")
         lines.append(("left", f"{jobs} that {previous_name} accepted after clients had left it"))
     if moved.still_open:
         lines.append(("caution", f"{previous_name} cannot refuse writes: let no client use it"))

@@ -29,7 +29,7 @@ from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, columns, is_terminal, paint
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.invocation import sturdis
-from sturdis.units import lasting
+from sturdis.units import counted, lasting
 
 if TYPE_CHECKING:
     from sturdis.queues.run import Table
@@ -208,7 +208,9 @@ def _text(target: str, overview: "Table", most: int | None) -> str:
         "no queues" if overview.coverage.is_complete else "the search is incomplete, and found none"
     )
     lines.append(
-        f"{target}: {_queues(len(overview.rows))}; {sums}" if shown else f"{target}: {none}"
+        f"{target}: {counted(len(overview.rows), 'queue')}; {sums}"
+        if shown
+        else f"{target}: {none}"
     )
     lines += _notes(overview, len(overview.rows) - len(shown))
     return "\n".join(lines)
@@ -229,10 +231,6 @@ def _widths(rows: "Sequence[Row]") -> "Mapping[str, int]":
     if is_narrow and all(row.running < SLOW_SECONDS for row in rows):
         del widths["running"]
     return widths
-
-
-def _queues(number: int) -> str:
-    return "1 queue" if number == 1 else f"{number:,} queues"
 
 
 def _notes(overview: "Table", hidden: int) -> Iterator[str]:
