@@ -230,6 +230,7 @@ class QueueSamples(Struct, frozen=True):
     @property
     def has_lost_its_mark(self) -> bool:
         """Whether the `stalled-check` key, which workers renew, was missing at every read."""
+        # A single miss may be a renewal.
         key_existed = (
             self.before.is_checked,
             self.after.is_checked,

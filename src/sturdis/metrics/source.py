@@ -10,6 +10,7 @@ from sturdis import replies as infos
 from sturdis.address import Address
 from sturdis.bullmq.queues import QueueFigures
 from sturdis.errors import SturdisError
+from sturdis.local import clock
 from sturdis.metrics import samples as metrics_samples
 from sturdis.metrics import server
 from sturdis.metrics.queues import examine, look
@@ -97,7 +98,7 @@ class QueueSearch:
         began, self.examined = time.monotonic(), 0
         for named in queues.named_queues(self._link):
             new = tuple(named - current.keys())
-            current |= {figures.queue: figures for figures in look(self._link, new, _now_ms())}
+            current |= {figures.queue: figures for figures in look(self._link, new, clock.now_ms())}
             self._found = {**self._found, **current}
             self.examined += KEYS_A_STEP
             now = time.monotonic()
@@ -107,10 +108,6 @@ class QueueSearch:
             began = time.monotonic()
         self._found = current
         self.is_complete = True
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 class MetricsSource:
@@ -163,7 +160,7 @@ class MetricsSource:
 
     def _of_queues(self, info: Mapping[str, str]) -> list[Sample]:
         self._search.start()
-        known, now_ms = self._search.found(), _now_ms()
+        known, now_ms = self._search.found(), clock.now_ms()
         names = [figures.queue for figures in metrics_samples.chosen(known)]
         is_searched, examined = self._search.is_complete, self._search.examined
         try:

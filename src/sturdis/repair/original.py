@@ -9,6 +9,7 @@ import mmap
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from sturdis import servers
@@ -16,7 +17,7 @@ from sturdis.aof import guard
 from sturdis.aof.manifest import Manifest
 from sturdis.local import files as local_files
 from sturdis.local import rights
-from sturdis.local.aof_guard import CHUNK
+from sturdis.local.aof_guard import chunks
 from sturdis.rdb import databases, salvage, writer
 from sturdis.redis.client import Link, ask
 from sturdis.repair import copies
@@ -77,7 +78,8 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
     try:
         if name == guard.SINGLE_FILE:
             rebuilt = scratch.folder(
-                Manifest(entries[:1]), {entries[0].name: lambda: _joined(parts)}
+                Manifest(entries[:1]),
+                {entries[0].name: lambda: chain.from_iterable(map(chunks, parts))},
             )
         else:
             loaded = scratch.folder(
@@ -102,13 +104,6 @@ def _format(path: Path) -> servers.Format | None:
         return servers.format_of(file.read(servers.HEAD_BYTES))
 
 
-def _joined(parts: Sequence[Path]) -> Iterator[bytes]:
-    for part in parts:
-        with part.open("rb") as file:
-            while chunk := file.read(CHUNK):
-                yield chunk
-
-
 Changed = dict[tuple[int, bytes], bytes]
 """The new RDB record of each key, by database and name; empty if the key was deleted."""
 
@@ -129,7 +124,7 @@ def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
 def _snapshot(base: Path, changed: Changed) -> Iterator[bytes]:
     """Yield the repaired base with the changed keys in place of their records."""
     if not changed:
-        yield from _joined([base])
+        yield from chunks(base)
         return
     with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         salvaged = salvage.salvage(data)

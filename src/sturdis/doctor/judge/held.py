@@ -92,9 +92,9 @@ def _recovery(
         )
         do = f"{unmark}    allows the next check; then restart the workers\n{lower}"
         return Severity.SERIOUS, why, do
-    if workers and all(worker.blocks for worker in workers) and _is_unchecked(queue):
+    if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
         return Severity.SERIOUS, *_checks_are_off(queue, library)
-    if workers and not any(worker.has_fetched for worker in workers) and _is_unchecked(queue):
+    if workers and not any(worker.has_fetched for worker in workers) and queue.has_lost_its_mark:
         why = (
             "Workers have connected, but have neither asked for a job nor checked for stalled "
             "ones. Their other connection may hang, as after a lost node."
@@ -127,12 +127,6 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
         why += ", or are of BullMQ 1, where only a QueueScheduler checks"
         do += "; with BullMQ 1, run a QueueScheduler"
     return f"{why}.", in_code(do)
-
-
-def _is_unchecked(queue: QueueSamples) -> bool:
-    """Return whether all three reads missed `stalled-check`; a single miss may be a renewal."""
-    marks = queue.before.is_checked, queue.after.is_checked, queue.standstill.checked is not None
-    return queue.history is not None and not any(marks)
 
 
 def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
