@@ -175,6 +175,11 @@ LONGEST_DURATION = 1000 * 365 * 86_400
 """In seconds. A time that far from now is still a date, and fits a timeout of the system."""
 
 
+def lasting_precisely(seconds: float) -> str:
+    """Return a duration as `lasting` does, but a short one in milliseconds."""
+    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
+
+
 def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
     """Return the seconds in a duration: 500ms, 1h30m, 1.5h, 90 min, 2 days, 1w, 1:30:00, PT90M.
 

@@ -18,7 +18,7 @@ from sturdis.doctor.judge import expected
 from sturdis.doctor.judge.advice import jobs_are, possible, queue_task
 from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR, STALLED, retry_advice
 from sturdis.report import Severity
-from sturdis.units import counted, lasting, listed, printable
+from sturdis.units import counted, lasting, lasting_precisely, listed, printable
 from sturdis.watch.activity import UNNAMED, QueueActivity
 from sturdis.watch.aftermath import ABOUT_FAILURES, name_filters
 from sturdis.watch.habits import Arrivals, Runs, shortest_late_wait
@@ -311,8 +311,8 @@ def _slow_jobs(record: Record) -> list[str]:
         if (duration := runs.slow_duration) and runs.last_run >= began:
             jobs = "jobs" if name in (UNNAMED, OTHER_NAMES) else f"jobs named {printable(name)}"
             slow.append(
-                f"{jobs} take {_format_duration(duration)} instead of "
-                f"{_format_duration(runs.duration)}"
+                f"{jobs} take {lasting_precisely(duration)} instead of "
+                f"{lasting_precisely(runs.duration)}"
             )
     return slow
 
@@ -327,7 +327,7 @@ def _late(case: Case, began: float) -> Diagnosis:
     wait = lasting(case.activity.wait)
     evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the next for {wait}"
     if waits.usual is not None:
-        evidence += f" (usually {_format_duration(waits.usual)})"
+        evidence += f" (usually {lasting_precisely(waits.usual)})"
     what, do = "jobs wait far longer than usual", "run more workers, or raise their concurrency"
     why = possible(
         ("more jobs arrive", "fewer workers run", "a limit of the queue holds jobs back")
@@ -348,10 +348,6 @@ def _late(case: Case, began: float) -> Diagnosis:
     if queue.expected.max_wait is None:
         do += f"\n{expected.wait_hint(queue.queue, case.activity.wait)}"
     return Diagnosis("queue.backlog", Severity.SERIOUS, what, evidence, why, do, since=began)
-
-
-def _format_duration(seconds: float) -> str:
-    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
 
 
 def _last_completed(case: Case, name: str) -> float:
@@ -459,7 +455,7 @@ def _producer_stopped(case: Case) -> Iterator[Diagnosis]:
             return
     span = arrivals.last - arrivals.first
     usual = (
-        f"in the {lasting(span)} before, one came every {_format_duration(span / arrivals.jobs)}"
+        f"in the {lasting(span)} before, one came every {lasting_precisely(span / arrivals.jobs)}"
     )
     hint = expected.option(case.queue.queue, "runsEvery=4d")
     yield Diagnosis(

@@ -14,7 +14,7 @@ from sturdis.doctor.judge.waiting import RESTART, limit_option
 from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
-from sturdis.units import lasting, printable
+from sturdis.units import lasting, lasting_precisely, printable
 
 BACKLOG_SECONDS = 15
 """Waiting jobs are a backlog only if fetching them all takes at least this long."""
@@ -194,14 +194,10 @@ def _capacity(history: History, active: int, workers: int, throughput: Rates) ->
     window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:
         usual = median(durations)
-        text += f" A job takes {_duration(usual)}"
+        text += f" A job takes {lasting_precisely(usual)}"
         needed = throughput.arriving * usual
         text += f", so the arrivals need {needed:.0f} at once." if needed > active + 1 else "."
     return text
-
-
-def _duration(seconds: float) -> str:
-    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
 
 
 def _until_full(queue: QueueSamples, activity: ServerActivity, growth: float) -> str:
@@ -246,7 +242,7 @@ def starved(
         "jobs with a priority are overtaken by newer ones",
         f"{queue.name}: {queue.after.counts.get('prioritized', 0)} prioritized jobs wait, job "
         f"{printable(last.id)} for {lasting(waited)}; those that run waited "
-        f"{_duration(max(0, median(waits)))}",
+        f"{lasting_precisely(max(0, median(waits)))}",
         "Jobs without a priority go before all that have one, and then the lower number first. "
         "The others only run when none of those waits.",
         f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them; run "
@@ -290,7 +286,7 @@ def overlong(
         "active jobs run far longer than usual",
         f"{queue.name}: {len(old)} of {queue.after.counts.get('active', 0)} active jobs have run "
         f"for up to {lasting(max(old.values()))} ({some(old)}); the last {len(durations)} that "
-        f"completed took at most {_duration(max(durations))}",
+        f"completed took at most {lasting_precisely(max(durations))}",
         "A job has no timeout: it keeps its lock and its worker's slot until the processor "
         f"returns. {possible(causes)}",
         f"{show}    shows the oldest. {RESTART}",
