@@ -318,6 +318,11 @@ class ServerFacts(Struct, frozen=True):
     provider: Provider | None = None
     """The managed service that runs it; None: none is recognised."""
 
+    @property
+    def seen_info(self) -> Mapping[str, str]:
+        """The fields of `INFO`; empty if it could not be read."""
+        return {} if isinstance(self.info, Unseen) else self.info
+
 
 LiveObject = Manifest | None | Unseen | NotVisible
 """A Kubernetes object; None if it does not exist, `NotVisible` if its kind is unknown."""

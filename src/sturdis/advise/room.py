@@ -75,7 +75,7 @@ def rooms(
         downtime: How long a restart may take, in seconds.
         benchmark: The throughput of a scratch server with the same settings, if measured.
     """
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     resources = (
         _memory(facts, info, load),
         _processor(load),

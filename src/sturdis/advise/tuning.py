@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from sturdis import servers
 from sturdis.advise.workload import SCRIPTS, Workload
-from sturdis.facts import ServerFacts, Unseen
+from sturdis.facts import ServerFacts
 from sturdis.precautions import saving_first
 from sturdis.report import Verdict
 from sturdis.spec import Spec
@@ -116,7 +116,7 @@ def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
 
 
 def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     used = load.processor or 0.0
     if used < 3 * BUSY or load.system < used / 2 or info.get("io_threads_active") == "1":
         return

@@ -269,7 +269,7 @@ def _has_room(deployment: DeploymentFacts, free: int) -> bool:
 
 
 def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     count = info.get("evicted_keys", "0")
     if count == "0":
         return

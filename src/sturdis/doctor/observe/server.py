@@ -357,9 +357,8 @@ def observe(server: Reached, *, has_spec: bool) -> RunningServer:
 
 
 def _watch(address: Address, facts: ServerFacts, folder: Path | None) -> ServerActivity | Unseen:
-    info = {} if isinstance(facts.info, Unseen) else facts.info
     is_here = folder is not None or isinstance(facts.machine, Machine)
-    pid = info.get("process_id", "")
+    pid = facts.seen_info.get("process_id", "")
     if not is_here or not pid.isdecimal():
         return watch_server(address)
     return watch_server(address, turns=lambda: process.turns(pid))

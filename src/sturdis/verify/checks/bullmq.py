@@ -142,7 +142,7 @@ def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     # Sentinels need a replica, and subscribe to a channel on the master.
     may_be_watched = info.get("connected_slaves", "0") != "0" and info.get("pubsub_channels") != "0"
     by_release: dict[str, list[str]] = {}

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from sturdis import providers, replies, servers
-from sturdis.facts import ServerFacts, Unseen
+from sturdis.facts import ServerFacts
 from sturdis.precautions import may_empty
 from sturdis.providers import Provider
 from sturdis.report import Finding, Severity, Verdict
@@ -69,10 +69,6 @@ def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _left_to(provider: Provider, reason: str) -> Judgement:
     return not_applicable(reason, f"see the documentation of {provider.name}")
-
-
-def _fields(facts: ServerFacts) -> Mapping[str, str]:
-    return {} if isinstance(facts.info, Unseen) else facts.info
 
 
 def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
@@ -175,7 +171,7 @@ def offered(do: str, facts: ServerFacts) -> str:
 
 def has_quota(facts: ServerFacts) -> bool:
     """Return whether the server says how much its plan may store."""
-    return replies.number(_fields(facts), STORAGE_LIMIT) > 0
+    return replies.number(facts.seen_info, STORAGE_LIMIT) > 0
 
 
 def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:

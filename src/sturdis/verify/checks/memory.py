@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from sturdis import replies
 from sturdis import spec as specs
-from sturdis.facts import Machine, ServerFacts, Unseen
+from sturdis.facts import Machine, ServerFacts
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
 from sturdis.units import human_bytes
@@ -78,7 +78,7 @@ def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
 
 def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
     """Return how to end evictions; a full server needs room first, or it would refuse writes."""
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     limit = replies.number(info, "maxmemory")
     used = replies.counted_memory(info)
     policy = {"maxmemory-policy": "noeviction"}

@@ -108,10 +108,6 @@ def judge_error(reply: str, facts: ServerFacts) -> Judgement:
     return failed(reply, facts.commands.redis("info"))
 
 
-def _fields(facts: ServerFacts) -> Mapping[str, str]:
-    return {} if isinstance(facts.info, Unseen) else facts.info
-
-
 def _busy(reply: str, facts: ServerFacts) -> Judgement:
     """Judge a BUSY reply. INFO and CONFIG are refused, so only a spec shows if the AOF is on."""
     redis = facts.commands.redis
@@ -134,7 +130,7 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
 
 
 def _loading(reply: str, facts: ServerFacts) -> Judgement:
-    fields = _fields(facts)
+    fields = facts.seen_info
     evidence = reply
     if replies.number(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
         left = lasting(replies.number(fields, "loading_eta_seconds"))
@@ -153,7 +149,7 @@ SYSTEM_FOLDER = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
 
 
 def _failed_snapshot(facts: ServerFacts) -> Judgement:
-    fields = _fields(facts)
+    fields = facts.seen_info
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
     evidence = "MISCONF: the last RDB snapshot failed"
     if folder == "":
@@ -190,7 +186,7 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
             f"do NOT make {folder} writable: intruders set such a folder to take over the machine. "
             f"Close the port to others, and give the next server a password{move_away}"
         )
-    has_file = _fields(facts).get("aof_enabled") == "1"
+    has_file = facts.seen_info.get("aof_enabled") == "1"
     cost = "the append-only file keeps them" if has_file else "until then, a restart loses them"
     return (
         "its log names the cause: a full disk, no permission to write the folder, or no memory "
@@ -202,7 +198,7 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
 def judge_pause(facts: ServerFacts) -> Judgement:
     """Return the failure of a server whose writes are paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
-    state = _fields(facts).get("master_failover_state", "no-failover")
+    state = facts.seen_info.get("master_failover_state", "no-failover")
     evidence = "a command that counts as a write is held back, while reads are answered"
     do = (
         "a pause ends by itself. Unless a failover, upgrade or migration is under way: "
@@ -228,14 +224,14 @@ def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
     """
     link = info(facts, "master_link_status")
     evidence = f"replica of {master}, link {link}"
-    is_syncing = _fields(facts).get("master_sync_in_progress") == "1"
+    is_syncing = facts.seen_info.get("master_sync_in_progress") == "1"
     if link == "up" or is_syncing:
         return failed(
             evidence + (", full resync in progress" if is_syncing else ""),
             "connect clients to the master, or to the primary endpoint of a managed service: "
             + PLAIN.sturdis("verify", str(master)),
         )
-    if (down := _fields(facts).get("master_link_down_since_seconds", "")).isdecimal():
+    if (down := facts.seen_info.get("master_link_down_since_seconds", "")).isdecimal():
         evidence += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
     elif down:
         evidence += "; it has never been up"

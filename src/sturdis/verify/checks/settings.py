@@ -97,7 +97,7 @@ def setting(facts: ServerFacts, name: str) -> str:
 
 
 def _from_info(facts: ServerFacts, name: str) -> str | None:
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     if name == "appendonly":
         return SWITCHED.get(info.get("aof_enabled", ""))
     return info.get(IN_INFO.get(name, ""))
@@ -213,8 +213,7 @@ def restarting(facts: ServerFacts, step: str) -> str:
 def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
     redis, values = facts.commands.redis, _with_units(values)
-    info = {} if isinstance(facts.info, Unseen) else facts.info
-    major = info.get("redis_version", "").partition(".")[0]
+    major = facts.seen_info.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) >= SETS_SEVERAL:
         return redis("config", "set", *(word for pair in values.items() for word in pair))
     return " && ".join(redis("config", "set", name, value) for name, value in values.items())
@@ -307,7 +306,7 @@ def shares_files(facts: ServerFacts) -> bool:
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return how to make settings that were changed with CONFIG SET outlast a restart."""
     lines = _lines(values)
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     file = info.get("config_file", "")
     if chart := CHARTS.get(file):
         return restarting(
@@ -366,7 +365,7 @@ def is_file_complete(facts: ServerFacts) -> bool:
     After `appendonly yes` it does so once the first rewrite is done. If the setting is saved before
     that, a server that is killed starts empty.
     """
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     running = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
     return (
         info.get("aof_enabled") == "1"
@@ -380,7 +379,7 @@ def is_on_since_start(facts: ServerFacts) -> bool:
 
     Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
     """
-    info = {} if isinstance(facts.info, Unseen) else facts.info
+    info = facts.seen_info
     changes = facts.changes
     if not is_file_complete(facts):
         return False
@@ -398,8 +397,7 @@ def bytes_in_use(facts: ServerFacts) -> int:
     Raises:
         UndecidedError: It is not known.
     """
-    info = {} if isinstance(facts.info, Unseen) else facts.info
-    return max(number(facts, "used_memory"), replies.number(info, "aof_base_size"))
+    return max(number(facts, "used_memory"), replies.number(facts.seen_info, "aof_base_size"))
 
 
 def limit_memory(facts: ServerFacts, wanted: int) -> str:
