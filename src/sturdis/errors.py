@@ -293,3 +293,16 @@ def closest(word: str, known: Collection[str]) -> str:
         if candidate.startswith(word) or abs(len(candidate) - len(word)) <= tolerance
     ]
     return next(iter(difflib.get_close_matches(word, similar, n=1, cutoff=0.6)), "")
+
+
+class suppress_codes:  # noqa: N801  named like `contextlib.suppress`
+    """A context manager that ends its block quietly at an error with one of the codes."""
+
+    def __init__(self, *codes: str) -> None:
+        self._codes = codes
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, SturdisError) and error.code in self._codes

@@ -12,7 +12,7 @@ from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.key_periods import UNREADABLE
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
-from sturdis.errors import ArchiveError
+from sturdis.errors import suppress_codes
 from sturdis.local import clock
 
 DAY_MS = 86_400_000
@@ -120,9 +120,6 @@ def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
 def _address(store: Store, chain: Chain) -> str | None:
     """Return the address of a chain's server; None if no record of its snapshots can be read."""
     for place in chain.snapshots:
-        try:
+        with suppress_codes(*UNREADABLE):
             return segments.read_record(store, chain, place).address
-        except ArchiveError as error:
-            if error.code not in UNREADABLE:
-                raise
     return None

@@ -14,7 +14,7 @@ from sturdis import formats, replies, servers
 from sturdis.address import Address
 from sturdis.aof.copying import AofLocation, CopyProgress
 from sturdis.commands import PLAIN, Commands
-from sturdis.errors import DataError, ServerError, TargetError
+from sturdis.errors import DataError, ServerError, TargetError, suppress_codes
 from sturdis.local import files, running, signals
 from sturdis.redis import client
 from sturdis.redis import rewrite as redis_rewrite
@@ -224,12 +224,9 @@ class CopySource:
         return release
 
     def _restore_setting(self, note: CopyNote) -> None:
-        try:
+        # An unreachable server has stopped, which resets the setting.
+        with suppress_codes("target.unreachable"):
             self._set_keep(note.before)
-        except TargetError as error:
-            if error.code != "target.unreachable":
-                raise
-            # The server has stopped, which resets the setting.
         note.remove()
 
     def _set_keep(self, value: str) -> None:

@@ -12,7 +12,7 @@ from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import Manifest
 from sturdis.bullmq.keys import Numbers
 from sturdis.bullmq.text import to_text
-from sturdis.errors import DataError
+from sturdis.errors import DataError, suppress_codes
 from sturdis.invocation import sturdis
 from sturdis.rdb import checksum
 from sturdis.rdb.checksum import Checksum
@@ -252,12 +252,9 @@ class Planner:
         deep = self._draft(draft.parts.files, deep=True)
         if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):
             return None
-        try:
+        with suppress_codes("data.not_proven"):
             return self._resolve_and_prove(deep, *self._load_draft(deep), signs)
-        except DataError as error:
-            if error.code != "data.not_proven":
-                raise
-            return None
+        return None
 
     def _resolve_and_prove(
         self, draft: Draft, scratch: ScratchFolder, survey: QueueSurvey, signs: tuple[str, ...]

@@ -15,7 +15,7 @@ from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
 from sturdis.archive.writer import stamps
 from sturdis.archive.writer.stamps import TOLERANCE_MS, Stamp
-from sturdis.errors import ArchiveError
+from sturdis.errors import suppress_codes
 from sturdis.invocation import sturdis
 from sturdis.local import clock
 from sturdis.restore.plan import AtOffset, AtTime
@@ -102,12 +102,9 @@ def _points(store: Store, restorable: Sequence[Chain], since_ms: int) -> Iterato
         start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)
         last_ms = chain.snapshots[0].time_ms
         if not start:
-            try:
+            with suppress_codes("archive.damaged"):
                 record = segments.read_record(store, chain, chain.snapshots[0])
                 yield _point(record, record.offset)
-            except ArchiveError as error:
-                if error.code != "archive.damaged":
-                    raise
         for segment in segments.read_intact(store, replace(chain, segments=chain.segments[start:])):
             if segment.head.time_ms > last_ms:  # an end marker repeats the time before it
                 last_ms = segment.head.time_ms

@@ -22,7 +22,7 @@ from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
 from sturdis.archive.stream_commands import units
 from sturdis.bullmq.queues import Queue
-from sturdis.errors import ArchiveError, UsageError
+from sturdis.errors import ArchiveError, UsageError, suppress_codes
 from sturdis.invocation import sturdis
 from sturdis.local import clock
 from sturdis.restore import clock_steps, flushes, plan, times
@@ -171,12 +171,9 @@ def choose(
     """
 
     def histories_at(chain: Chain, offset: int) -> frozenset[str]:
-        try:
+        with suppress_codes("archive.damaged"):
             return segments.histories_at(store, chain, offset)
-        except ArchiveError as error:
-            if error.code != "archive.damaged":
-                raise
-            return frozenset((chain.history,))  # the one that it began with
+        return frozenset((chain.history,))  # the one that it began with
 
     resolved = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
     select = partial(
@@ -334,9 +331,6 @@ def _end(store: Store, chain: Chain) -> Place:
 
 
 def _first_keys(store: Store, chain: Chain) -> int | None:
-    try:
+    with suppress_codes("archive.damaged"):
         return segments.read_record(store, chain, chain.snapshots[0]).keys
-    except ArchiveError as error:
-        if error.code != "archive.damaged":
-            raise
-        return None
+    return None

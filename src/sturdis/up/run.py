@@ -7,7 +7,7 @@ from pathlib import Path
 from sturdis import liveness, servers, spec
 from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.commands import PLAIN
-from sturdis.errors import DataError, PortError, ServerError, SturdisError
+from sturdis.errors import DataError, PortError, ServerError, SturdisError, suppress_codes
 from sturdis.invocation import sturdis
 from sturdis.liveness import Limits
 from sturdis.local import aof_guard
@@ -53,11 +53,8 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
         return several.up(request, notify)
     deployment.refuse_open(request)
     for _attempt in range(FREE_PORT_ATTEMPTS - 1):
-        try:
+        with suppress_codes("port.lost"):
             return _up_once(request, notify)
-        except PortError as error:
-            if error.code != "port.lost":
-                raise
     return _up_once(request, notify)
 
 

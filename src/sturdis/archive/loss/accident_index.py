@@ -24,7 +24,7 @@ from sturdis.archive.loss.replay import Replay, snapshot_before
 from sturdis.archive.loss.state_keys import StateKeys
 from sturdis.archive.stores.store import Store
 from sturdis.archive.stream_commands import has_flush, units
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 
 ANY_PREFIX = b""
 
@@ -154,12 +154,9 @@ class Index:
 
     def _end(self, chain: Chain) -> int:
         """Return the end offset of the stored stream. After damage, the index may go further."""
-        try:
+        with suppress_codes("archive.damaged"):
             return segments.end_place(self._store, chain).offset
-        except ArchiveError as error:
-            if error.code != "archive.damaged":
-                raise
-            return chain.last.offset
+        return chain.last.offset
 
     def counted(
         self, chain: Chain, traces: Iterable[Trace], kinds: Collection[str]
@@ -223,16 +220,12 @@ class Counter:
         Raises:
             ArchiveError: `archive.store`; `archive.key`.
         """
-        try:
-            with suppress(ValueError, IndexError, sqlite3.Error):
-                place = snapshot_before(self._chain, offset)
-                if any(replay and replay.place != place for replay in (self._states, self._census)):
-                    self.close()
-                count = self._in_states if deletion.base else self._in_databases
-                return replace(deletion, listed=count(offset, deletion))
-        except ArchiveError as error:
-            if error.code != "archive.damaged":
-                raise
+        with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
+            place = snapshot_before(self._chain, offset)
+            if any(replay and replay.place != place for replay in (self._states, self._census)):
+                self.close()
+            count = self._in_states if deletion.base else self._in_databases
+            return replace(deletion, listed=count(offset, deletion))
         self.close()
         return deletion
 

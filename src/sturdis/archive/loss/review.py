@@ -32,7 +32,7 @@ from sturdis.archive.stores.store import Store
 from sturdis.archive.stream_commands import DELETES, Unit, Write, units
 from sturdis.bullmq.layout import Owners
 from sturdis.bullmq.queues import Queue, at_base
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 
 _FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
 _SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
@@ -148,11 +148,8 @@ def update(
                 listed = chain.segments[-1].place.offset if chain.segments else 0
                 if quiet.start <= review.offset:
                     review.offset = max(review.offset, min(quiet.end, listed))
-            try:
+            with suppress_codes("archive.key"):  # `status` says which points lack their key
                 reader.read_stream()
-            except ArchiveError as error:
-                if error.code != "archive.key":  # `status` says which points lack their key
-                    raise
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
     unpruned = [

@@ -16,7 +16,7 @@ from sturdis.archive.stores import age, key_periods
 from sturdis.archive.stores import store as stores
 from sturdis.archive.stores.key_periods import MAGIC, KeyPeriod
 from sturdis.archive.stores.store import ExistsError, Store
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 
 MARKERS = (layout.EXPORTS_MARKER, layout.MARKER)
 """The marker names, by precedence: a store of exports may have a leftover archive marker."""
@@ -255,11 +255,8 @@ class EncryptedStore:
         if name is None:
             return
         content = b"".join(self._plain.read(name))
-        try:
+        with suppress_codes("archive.damaged"):  # a damaged marker says nothing
             self.require_key(name, content)
-        except ArchiveError as error:
-            if error.code != "archive.damaged":  # a damaged marker says nothing
-                raise
 
 
 def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
