@@ -3,24 +3,21 @@
 import shutil
 import sys
 import textwrap
-import time
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import LOG_SECONDS
+from sturdis.cli.queues.coverage import step_progress
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import completion
 from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
-from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.units import human_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from sturdis.bullmq.problems import Cure, Problem
     from sturdis.commands import Commands
@@ -87,27 +84,6 @@ def _subjects(report: "Report") -> "Iterator[Subject]":
         yield problem.ids, problem.queue.name, problem.queue.prefix
     if not report.is_complete:
         yield unseen_ids(GAPS), "", None
-
-
-@contextmanager
-def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
-    """Yield a function that shows the current step on stderr; an empty step clears the line."""
-    line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
-
-    def show(doing: str) -> None:
-        nonlocal log_at
-        if not doing:
-            line.end()
-        elif is_terminal(sys.stderr):
-            line.show(doing)
-        elif time.monotonic() >= log_at:
-            output.aside(doing)
-            log_at = time.monotonic() + LOG_SECONDS
-
-    try:
-        yield show
-    finally:
-        line.end()
 
 
 def problem_lines(

@@ -19,25 +19,37 @@ LOG_SECONDS = 10.0
 
 
 @contextmanager
-def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
-    """Show the text `doing` during the block, and yield a callback that adds scan progress."""
+def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
+    """Yield a function that shows the current step on stderr; an empty step clears the line."""
     line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
 
-    def show(coverage: "Coverage") -> None:
+    def show(doing: str) -> None:
         nonlocal log_at
-        text = f"{doing}: searched {coverage.keys_searched:,} of {coverage.keys:,} keys"
-        if is_terminal(sys.stderr):
-            line.show(text)
+        if not doing:
+            line.end()
+        elif is_terminal(sys.stderr):
+            line.show(doing)
         elif time.monotonic() >= log_at:
-            output.aside(text)
+            output.aside(doing)
             log_at = time.monotonic() + LOG_SECONDS
 
-    if is_terminal(sys.stderr):
-        line.show(doing)
     try:
         yield show
     finally:
         line.end()
+
+
+@contextmanager
+def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
+    """Show the text `doing` during the block, and yield a callback that adds scan progress."""
+    with step_progress(output) as show_step:
+
+        def show(coverage: "Coverage") -> None:
+            show_step(f"{doing}: searched {coverage.keys_searched:,} of {coverage.keys:,} keys")
+
+        if is_terminal(sys.stderr):
+            show_step(doing)
+        yield show
 
 
 def reading_status(coverage: "Coverage") -> int:

@@ -4,8 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.check import step_progress
-from sturdis.cli.queues.coverage import reading_status
+from sturdis.cli.queues.coverage import reading_status, step_progress
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
