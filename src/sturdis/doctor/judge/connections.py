@@ -13,7 +13,6 @@ from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge import libraries
 from sturdis.doctor.judge.advice import in_code, some
 from sturdis.doctor.judge.libraries import Driver, driver_of
 from sturdis.facts import Unseen
@@ -31,8 +30,6 @@ WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
 
 REPLICA = "S"
 """The flag of a replica's connection."""
-
-SOCKET_TIMEOUT = libraries.SOCKET_TIMEOUT
 
 
 def _clients(activity: ServerActivity) -> Sequence[Client]:

@@ -247,9 +247,6 @@ def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
     return "\n" + in_code(f"upgrade BullMQ to {known[0].better} or newer") if known else ""
 
 
-LEAVE_REPLICAS = libraries.LEAVE_REPLICAS
-
-
 def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
     return Diagnosis(
         "workers.replica",
