@@ -19,7 +19,6 @@ NOBODY = b""
 """The consumer that gets the entries which XNACK has released; XPENDING of Redis shows the same."""
 
 _MODULE, _SHARED_STREAM, _LAST_SHARED_TYPE = 7, 21, 21
-_EXPIRY_MS, _IDLE, _FREQUENCY = 252, 248, 249
 _TIME_BYTES, _ENTRY_ID_BYTES = 8, 16
 _FIRST_OF_VALKEY = 80
 _FOOTER_BYTES = 2 + CHECKSUM_BYTES
@@ -84,11 +83,11 @@ def with_value(data: Data, record: Record, value: Value | None) -> bytes:
 
 def _after_usage(data: Data, at: int) -> int:
     """Skip the expiry, idle time and frequency of a key, which Redis writes before its metadata."""
-    if data[at] == _EXPIRY_MS:
+    if data[at] == records.EXPIRY_MS:
         at += 1 + _TIME_BYTES
-    if data[at] == _IDLE:
+    if data[at] == records.IDLE:
         at = length(data, at + 1)[1]
-    return at + 2 if data[at] == _FREQUENCY else at
+    return at + 2 if data[at] == records.FREQUENCY else at
 
 
 def module_name(data: Data, at: int) -> str:

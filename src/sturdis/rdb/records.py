@@ -31,9 +31,9 @@ HEADER_BYTES = 9
 CHECKSUM_BYTES = 8
 
 SLOT_INFO, FUNCTION, MODULE_AUX, AUX, RESIZEDB, SELECTDB, EOF = 244, 245, 247, 250, 251, 254, 255
-_IDLE, _FREQUENCY, _EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
+IDLE, FREQUENCY, EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
 
-_PREFIXES = {_IDLE: 0, _FREQUENCY: 1, _EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
+_PREFIXES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
 """Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
 
 _STRINGS = {FUNCTION: 1, AUX: 2}
@@ -148,7 +148,7 @@ class Reader:
         """Return the type or opcode, the offset after it, and whether the key expires."""
         data, expires = self.data, False
         while (kind := data[at]) in self._prefixes:
-            expires = expires or kind in {_EXPIRY_MS, _EXPIRY_SECONDS}
+            expires = expires or kind in {EXPIRY_MS, _EXPIRY_SECONDS}
             if kind == layouts.KEY_METADATA:
                 at = layouts.skip_key_metadata(data, at + 1)
             else:
