@@ -88,22 +88,12 @@ def _service(spec: Spec) -> Manifest:
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
-    return manifests.NETWORK_POLICY.manifest(
-        metadata=_meta(spec),
-        spec={
-            "podSelector": {"matchLabels": selector(spec)},
-            "policyTypes": ["Ingress"],
-            "ingress": [
-                {
-                    "from": [
-                        {"podSelector": {"matchLabels": labels}}
-                        for labels in (metadata.selector(spec), _proof_selector(spec))
-                    ],
-                    "ports": [{"protocol": "TCP", "port": COMPONENT}],
-                }
-            ],
-        },
-    )
+    admitted = [
+        {"podSelector": {"matchLabels": labels}}
+        for labels in (metadata.selector(spec), _proof_selector(spec))
+    ]
+    rule = {"from": admitted, "ports": [{"protocol": "TCP", "port": COMPONENT}]}
+    return network.ingress_policy(_meta(spec), selector(spec), rule)
 
 
 def _proof(spec: Spec) -> Manifest:

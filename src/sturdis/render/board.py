@@ -75,14 +75,8 @@ def _service(spec: Spec) -> Manifest:
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits the same clients to bull-board as to the server."""
     ports = [{"protocol": "TCP", "port": "http"}]
-    return manifests.NETWORK_POLICY.manifest(
-        metadata=metadata.meta(spec, name(spec)),
-        spec={
-            "podSelector": {"matchLabels": _selector(spec)},
-            "policyTypes": ["Ingress"],
-            "ingress": [{"from": network.clients(spec), "ports": ports}],
-        },
-    )
+    rule = {"from": network.clients(spec), "ports": ports}
+    return network.ingress_policy(metadata.meta(spec, name(spec)), _selector(spec), rule)
 
 
 def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:

@@ -1,6 +1,6 @@
 """The namespace, the Services, and the NetworkPolicy."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from sturdis import manifests
 from sturdis.invocation import sturdis
@@ -103,28 +103,26 @@ def clients(spec: Spec) -> list[Manifest]:
     return [labelled, *others]
 
 
+def ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
+    """Return a NetworkPolicy that admits to the pods with these labels only what the rules name."""
+    policy = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"]}
+    ingress = {"ingress": list(rules)} if rules else {}
+    return manifests.NETWORK_POLICY.manifest(metadata=meta, spec=policy | ingress)
+
+
 def network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy: labelled pods of named namespaces connect, Prometheus scrapes."""
     admitted = clients(spec)
     if metadata.is_replicated(spec):
         admitted.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
     prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS}}
-    return manifests.NETWORK_POLICY.manifest(
-        metadata=metadata.meta(spec, spec.name),
-        spec={
-            "podSelector": {"matchLabels": metadata.selector(spec)},
-            "policyTypes": ["Ingress"],
-            "ingress": [
-                {
-                    "from": admitted,
-                    "ports": [
-                        {"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)
-                    ],
-                },
-                {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
-                *([_from_archive(spec)] if spec.archive.store else []),
-            ],
-        },
+    ports = [{"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)]
+    return ingress_policy(
+        metadata.meta(spec, spec.name),
+        metadata.selector(spec),
+        {"from": admitted, "ports": ports},
+        {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
+        *([_from_archive(spec)] if spec.archive.store else []),
     )
 
 

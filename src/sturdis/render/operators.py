@@ -12,7 +12,7 @@ from sturdis import spec as specs
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
 from sturdis.manifests import Manifest
-from sturdis.render import metadata, workload
+from sturdis.render import metadata, network, workload
 from sturdis.servers import REDIS_PORT
 from sturdis.spec import Spec
 
@@ -475,14 +475,8 @@ def _client_policy(spec: Spec, name: str) -> Manifest:
     The operator's own admits only its namespace, and must stay: it guards the admin port.
     """
     pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
-    return manifests.NETWORK_POLICY.manifest(
-        metadata=_metadata(spec, f"{name}-clients"),
-        spec={
-            "podSelector": {"matchLabels": pods},
-            "policyTypes": ["Ingress"],
-            "ingress": [{"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}],
-        },
-    )
+    rule = {"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}
+    return network.ingress_policy(_metadata(spec, f"{name}-clients"), pods, rule)
 
 
 def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:

@@ -67,12 +67,8 @@ def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits the same clients to the proxy as to the servers."""
     servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
     ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
-    policy = {
-        "podSelector": {"matchLabels": selector(spec)},
-        "policyTypes": ["Ingress"],
-        "ingress": [{"from": [*network.clients(spec), servers], "ports": ports}],
-    }
-    return _object(spec, manifests.NETWORK_POLICY, spec=policy)
+    rule = {"from": [*network.clients(spec), servers], "ports": ports}
+    return network.ingress_policy(metadata.meta(spec, name(spec)), selector(spec), rule)
 
 
 def _workload(spec: Spec, config: Manifest) -> Manifest:

@@ -6,7 +6,7 @@ from sturdis import manifests, units
 from sturdis.commands import shell_command
 from sturdis.invocation import COMMAND, POD_NAMESPACE
 from sturdis.manifests import Manifest
-from sturdis.render import archive, companions, metadata, workload
+from sturdis.render import archive, companions, metadata, network, workload
 from sturdis.spec import Spec
 
 COMPONENT = "watch"
@@ -50,10 +50,8 @@ def _selector(spec: Spec) -> dict[str, str]:
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy, which admits nobody; it does not apply to a port-forward."""
-    return manifests.NETWORK_POLICY.manifest(
-        metadata=metadata.meta(spec, name(spec), component=COMPONENT),
-        spec={"podSelector": {"matchLabels": _selector(spec)}, "policyTypes": ["Ingress"]},
-    )
+    meta = metadata.meta(spec, name(spec), component=COMPONENT)
+    return network.ingress_policy(meta, _selector(spec))
 
 
 def _deployment(spec: Spec) -> Manifest:
