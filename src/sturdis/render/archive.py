@@ -61,17 +61,8 @@ def objects(spec: Spec, store: str) -> dict[str, Manifest]:
 
 def _archiver(spec: Spec, store: str) -> Manifest:
     """Return the Deployment. Two archivers would conflict, so the old one stops first."""
-    labels = selector(spec) | metadata.client_label(spec) | spec.labels
-    annotations = {"annotations": spec.annotations} if spec.annotations else {}
-    return manifests.DEPLOYMENT.manifest(
-        metadata=_meta(spec, workload.scanner_annotations(_scanner_exceptions(spec))),
-        spec={
-            "replicas": 1,
-            "selector": {"matchLabels": selector(spec)},
-            "strategy": {"type": "Recreate"},
-            "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec, store)},
-        },
-    )
+    meta = _meta(spec, workload.scanner_annotations(_scanner_exceptions(spec)))
+    return companions.one_pod(spec, meta, selector(spec), _pod(spec, store))
 
 
 def _service(spec: Spec) -> Manifest:

@@ -1,6 +1,6 @@
 """Where the pods around the server run: the proxy, the archiver and `watch`."""
 
-from sturdis.manifests import Manifest
+from sturdis.manifests import DEPLOYMENT, Manifest
 from sturdis.render import metadata, workload
 from sturdis.spec import Spec
 
@@ -20,3 +20,18 @@ def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
     fields = workload.placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
     fields.pop("affinity", None)
     return fields | {"affinity": anti_affinity}
+
+
+def one_pod(spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest) -> Manifest:
+    """Return the Deployment of one client of the server, whose old pod stops before a new one."""
+    labels = selector | metadata.client_label(spec) | spec.labels
+    annotations = {"annotations": spec.annotations} if spec.annotations else {}
+    return DEPLOYMENT.manifest(
+        metadata=meta,
+        spec={
+            "replicas": 1,
+            "selector": {"matchLabels": selector},
+            "strategy": {"type": "Recreate"},
+            "template": {"metadata": {"labels": labels, **annotations}, "spec": pod},
+        },
+    )

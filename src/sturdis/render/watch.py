@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from sturdis import manifests, units
+from sturdis import units
 from sturdis.commands import shell_command
 from sturdis.invocation import COMMAND, POD_NAMESPACE
 from sturdis.manifests import Manifest
@@ -56,19 +56,9 @@ def _network_policy(spec: Spec) -> Manifest:
 
 def _deployment(spec: Spec) -> Manifest:
     """Return the Deployment. The old pod stops first, so that no message is sent twice."""
-    selector = _selector(spec)
-    labels = selector | metadata.client_label(spec) | spec.labels
-    annotations = {"annotations": spec.annotations} if spec.annotations else {}
     skipped = workload.scanner_annotations(_scanner_exceptions(spec))
-    return manifests.DEPLOYMENT.manifest(
-        metadata=metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped),
-        spec={
-            "replicas": 1,
-            "selector": {"matchLabels": selector},
-            "strategy": {"type": "Recreate"},
-            "template": {"metadata": {"labels": labels, **annotations}, "spec": _pod(spec)},
-        },
-    )
+    meta = metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped)
+    return companions.one_pod(spec, meta, _selector(spec), _pod(spec))
 
 
 def container(spec: Spec) -> Manifest:
