@@ -13,6 +13,7 @@ from sturdis.cli.shared.options import (
     ReachOptions,
     json_option,
     key_option,
+    loading_server_option,
     reach_options,
     store_argument,
 )
@@ -69,11 +70,7 @@ RAN = {
     is_flag=True,
     help="Save jobs that were running to run again (default: as failed).",
 )
-@click.option(
-    "--server",
-    metavar="PATH",
-    help="Redis or Valkey program that loads the archive (default: an installed one).",
-)
+@loading_server_option
 @in_cluster.cluster_options
 @key_option
 @reach_options

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from sturdis.cli.shared.options import (
     dry_run_option,
     json_option,
     key_option,
+    loading_server_option,
     reach_options,
     store_argument,
     yes_option,
@@ -143,11 +144,7 @@ class _Typed:
     default=None,
     help="Pause the restored queues (default: only if some job may already have run).",
 )
-@click.option(
-    "--server",
-    metavar="PATH",
-    help="Redis or Valkey program that loads the archive (default: an installed one).",
-)
+@loading_server_option
 @restore_replace.option
 @dry_run_option
 @yes_option
@@ -398,8 +395,6 @@ def _restore_queues(
 
 
 def _recover(output: Output, typed: _Typed, wanted: "Wanted", databases: set[int] | None) -> int:
-    from functools import partial
-
     from msgspec.structs import replace
 
     from sturdis.backup.kinds import open_backup

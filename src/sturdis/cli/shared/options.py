@@ -119,6 +119,12 @@ def key_option(command: Command) -> Command:
     )(with_recipients)
 
 
+loading_server_option = click.option(
+    "--server",
+    metavar="PATH",
+    help="Redis or Valkey program that loads the archive (default: an installed one).",
+)
+
 verbose_option = click.option(
     "-v", "--verbose", is_flag=True, help="Also show the passed checks, with their evidence."
 )
