@@ -81,6 +81,7 @@ def role_over_tls(deployed):
 
 @pytest.mark.xdist_group("address")
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_all_volumes_grow_while_the_pods_keep_running(deployed):
     deployed.file.write_text(deployed.file.read_text().replace('"1Gi"', '"2Gi"'))
     grown = json.loads(deployed.sturdis("grow", "--yes", "--json").stdout)
@@ -92,6 +93,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 
 @pytest.mark.xdist_group("address")
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
@@ -133,6 +135,7 @@ def typed(advice, option):
 
 @pytest.mark.xdist_group("crashes")
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     cluster, machine, namespace, tmp_path, tell
 ):
@@ -265,6 +268,7 @@ def change(deployed, client, tell, what, **keys):
 
 
 @pytest.mark.xdist_group("crashes")
+@pytest.mark.thorough
 def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, machine, tmp_path):
     with deployments.deployed(on_nodes_to_crash(cluster), tmp_path, password=True) as deployed:
         assert redis(deployed, "set", "job", "1") == "OK"

@@ -103,6 +103,7 @@ def test_interrupted_wait_keeps_the_change_and_gives_a_next_step(applying):
     assert changed(applying.apply()) == {}
 
 
+@pytest.mark.thorough
 def test_next_apply_fixes_a_broken_change(applying):
     """A set waits for a pod that never becomes ready: the pod has to go with the mending."""
     applying.apply()

@@ -87,6 +87,7 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     assert changed(applying.apply()) == {}
 
 
+@pytest.mark.thorough
 def test_adoption_resumes_after_the_deletion(applying):
     by_hand(applying)
     grow(applying)
@@ -101,6 +102,7 @@ def test_adoption_resumes_after_the_deletion(applying):
     assert changed(applying.apply()) == {}
 
 
+@pytest.mark.thorough
 def test_adoption_resumes_after_any_step(applying):
     by_hand(applying)
     grow(applying)
@@ -162,6 +164,7 @@ def test_does_not_adopt_statefulset_with_another_claim_name(applying):
 @pytest.mark.parametrize(
     "arguments", [("--save", ""), ("--save", "3600 1")], ids=["memory", "snapshots"]
 )
+@pytest.mark.thorough
 def test_adoption_requires_aof(applying, arguments):
     by_hand(applying, *arguments, size="2Gi")
     before = applying.get("statefulset", "redis")["metadata"]["uid"]

@@ -107,6 +107,7 @@ def test_explains_crash_loop_from_a_damaged_file(applying):
     assert error["do"]
 
 
+@pytest.mark.thorough
 def test_reports_tools_image_pull_failure_early(applying):
     image = "registry.invalid/sturdis:1"
     applying.spec(archive={"store": "s3://jobs/redis"}, tools={"image": image})

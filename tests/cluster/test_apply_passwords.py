@@ -61,6 +61,7 @@ def test_verify_finds_the_secret_without_the_spec(applying):
     assert checks["cluster.drift"]["verdict"] == "pass"
 
 
+@pytest.mark.thorough
 def test_both_passwords_work_without_a_restart(applying):
     old, new = password(applying), secrets.token_hex(12)
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]

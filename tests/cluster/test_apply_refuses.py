@@ -236,6 +236,7 @@ def policy(applying) -> Iterator[str]:
         applying.cluster.kubectl("delete", kind, name)
 
 
+@pytest.mark.thorough
 def test_quotes_policy_denial_before_any_change(applying, policy):
     error = applying.refused()
     assert error["code"] == "cluster.refused"
@@ -273,6 +274,7 @@ def serve(applying: Applying, *, is_served: bool) -> None:
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.alone
 @pytest.mark.usefixtures("machine")
 def test_missing_crds_are_skipped_with_a_note(applying):

@@ -88,6 +88,7 @@ def test_counts_evictions_after_the_policy_is_fixed(changed):
     assert "evicted_keys 0" not in found["seen"]
 
 
+@pytest.mark.thorough
 def test_reports_full_memory_before_an_oom_kill(changed):
     for number in range(15):  # a script's writes are held once more until they are on the disk
         redis(
@@ -98,6 +99,7 @@ def test_reports_full_memory_before_an_oom_kill(changed):
 
 
 @pytest.mark.parametrize(("limit", "told"), [(25, "of 25 connections"), (20, "max number of")])
+@pytest.mark.thorough
 def test_reports_maxclients_even_when_locked_out(changed, limit, told):
     redis(changed, "config", "set", "maxclients", str(limit))
     changed.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", IDLE)
@@ -107,6 +109,7 @@ def test_reports_maxclients_even_when_locked_out(changed, limit, told):
     assert found.find("clients")["severity"] == "critical"
 
 
+@pytest.mark.thorough
 def test_manual_edit_is_drift_and_broken_routing_is_worse(changed):
     patch = '{"spec": {"selector": {"app.kubernetes.io/name": "other"}}}'
     changed.kubectl("patch", "service/redis", "--type=merge", "-p", patch)
@@ -115,6 +118,7 @@ def test_manual_edit_is_drift_and_broken_routing_is_worse(changed):
     assert found.findings[0]["severity"] == "critical", "the worst first"
 
 
+@pytest.mark.thorough
 def test_reports_changed_password_without_showing_it(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path, password=True) as found:
         assert doctor(found).ids == set()
@@ -137,6 +141,7 @@ def test_reports_changed_password_without_showing_it(cluster, tmp_path):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_reports_filling_and_full_volumes(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         scale(found, 0)
@@ -152,6 +157,7 @@ def test_reports_filling_and_full_volumes(cluster, tmp_path):
             scale(found, 0)
 
 
+@pytest.mark.thorough
 def test_reports_oom_kill_after_recovery(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "config", "set", "maxmemory", "0", "appendonly", "no")

@@ -42,6 +42,7 @@ def is_traced(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("release", ["7.0.15", "8.0.2"])
+@pytest.mark.thorough
 def test_failed_fsync_in_a_pod_is_reported_and_healed(cluster, tmp_path, release):
     engine = f'engine: {{image: "redis:{release}"}}\n'
     with deployments.deployed(cluster, tmp_path, lines=engine) as found:

@@ -62,6 +62,7 @@ def test_quotes_image_pull_error(cluster, tmp_path):
         assert answer.findings[0]["id"] == "pod.image"
 
 
+@pytest.mark.thorough
 def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         for number in range(50):
@@ -90,6 +91,7 @@ def test_reports_unreadable_files(cluster, tmp_path):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         patched(found, ("livenessProbe/failureThreshold", 1))
@@ -101,6 +103,7 @@ def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
         assert "1 times within the last hour" in told["seen"]
 
 
+@pytest.mark.thorough
 def test_reports_exceeded_startup_timeout(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "eval", "for i = 1, 1000 do redis.call('set', i, i) end", "0")

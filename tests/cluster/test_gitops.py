@@ -66,6 +66,7 @@ def base(environments: dict[str, Kept]) -> Kept:
 
 
 @pytest.mark.parametrize("environment", SIZES)
+@pytest.mark.thorough
 def test_each_environment_gets_its_volume_size(environment, environments):
     one = environments[environment]
     claim = one.get("persistentvolumeclaim", f"data-{one.pod}")
@@ -73,6 +74,7 @@ def test_each_environment_gets_its_volume_size(environment, environments):
     assert one.redis("ping") == "PONG"
 
 
+@pytest.mark.thorough
 def test_nothing_drifts_over_a_minute_of_comparisons(environments):
     for one in environments.values():  # a test that runs alone may just have removed their kinds
         one.application.settled(one.repository.git("rev-parse", "HEAD"))
@@ -86,6 +88,7 @@ def test_nothing_drifts_over_a_minute_of_comparisons(environments):
         assert len({one["operationState"]["finishedAt"] for one in seen}) == 1, name
 
 
+@pytest.mark.thorough
 def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
     with kept(cluster, tmp_path, "base", "redis-everything", EVERYTHING) as one:
         one.application.until(lambda status: gitops.last_synced(status) != "")
@@ -117,6 +120,7 @@ def test_a_changed_spec_rolls_out_and_keeps_the_data(base):
     assert base.redis("get", "before") == "value"
 
 
+@pytest.mark.thorough
 def test_next_commit_fixes_a_broken_pod(base):
     base.write("stuck")
     text = base.text().replace(IMAGE, ABSENT_IMAGE)
@@ -151,6 +155,7 @@ def test_next_commit_fixes_a_broken_pod(base):
     ],
     ids=["scaled", "deleted", "patched"],
 )
+@pytest.mark.thorough
 def test_manual_edits_are_reverted(edit, healed, base):
     base.kubectl(*edit)
     base.kubectl("wait", *healed, WAIT)
@@ -158,6 +163,7 @@ def test_manual_edits_are_reverted(edit, healed, base):
     processes.wait("it serves", base.serves)  # the pod may have to come back
 
 
+@pytest.mark.thorough
 def test_removed_object_is_pruned_and_data_stays(base):
     base.write("pruned")
     claim = base.get("persistentvolumeclaim", "data-redis-0")["metadata"]["uid"]
@@ -168,6 +174,7 @@ def test_removed_object_is_pruned_and_data_stays(base):
     assert base.redis("get", "pruned") == "value"
 
 
+@pytest.mark.thorough
 def test_a_namespace_that_left_git_is_not_pruned(base):
     kustomization = base.repository.folder / "apps/infrastructure/redis/base/kustomization.yaml"
     text = kustomization.read_text()
@@ -196,6 +203,7 @@ def test_deleting_the_application_leaves_all_that_it_deployed(base):
     assert base.redis("get", "orphaned") == "value"
 
 
+@pytest.mark.thorough
 def test_a_deletion_that_cascades_leaves_namespace_and_data(base):
     base.write("cascaded")
     base.application.kubectl("patch", "application", "redis", "--type=merge", "--patch", CASCADE)

@@ -165,6 +165,7 @@ def cut_off(growing: Growing, behind: str) -> None:
         ("the set is made", []),
     ],
 )
+@pytest.mark.thorough
 def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
     pod, run_id = growing.pod(), growing.run_id()
     growing.sized("2Gi", memory={"limit": "192Mi"})  # for which apply would restart it
@@ -181,7 +182,8 @@ def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
 
 def kept_by_argo_cd(growing: Growing) -> None:
     """Have the set as Argo CD would leave it."""
-    tracking = f"argocd.argoproj.io/tracking-id=redis:apps/StatefulSet:{growing.namespace}/redis"
+    # Not the application `redis`: the real Argo CD of other tests would prune the set.
+    tracking = f"argocd.argoproj.io/tracking-id=kept:apps/StatefulSet:{growing.namespace}/redis"
     growing.kubectl("annotate", "statefulset", "redis", tracking)
 
 

@@ -26,6 +26,7 @@ def fails_at_the_set(status: Status) -> bool:
     return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
 
 
+@pytest.mark.thorough
 def test_argo_cd_recreates_the_statefulset_after_the_claim_grows(deployed):
     deployed.write("kept")
     pod = deployed.get("pod", deployed.pod)["metadata"]["uid"]

@@ -72,6 +72,7 @@ def test_rejects_smaller_size_other_class_and_exceeded_quota(growing):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_names_missing_permission(growing):
     monitoring = {"serviceMonitor": False, "rules": False}
     growing.sized("1Gi", monitoring=monitoring)
@@ -92,6 +93,7 @@ def test_names_missing_permission(growing):
     assert any("StorageClass" in one for one in told["warnings"])
 
 
+@pytest.mark.thorough
 def test_stuck_resize_is_awaited_and_its_error_reported(growing, stiff):
     """The class lets volumes grow, and nobody is there to do it."""
     growing.sized("1Gi", storage_class=stiff)

@@ -55,6 +55,7 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
+@pytest.mark.thorough
 def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
     applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())

@@ -49,6 +49,7 @@ def moved_by_longhorn(deployed):
         machines.reset_node_down_policy()
 
 
+@pytest.mark.thorough
 def test_plain_client_resumes_within_two_minutes_without_loss(
     cluster, machine, namespace, tmp_path, tell
 ):

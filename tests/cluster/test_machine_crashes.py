@@ -18,6 +18,7 @@ def cluster(cluster: Cluster) -> Cluster:
     return on_nodes_to_crash(cluster)
 
 
+@pytest.mark.thorough
 def test_a_pod_moves_with_its_data_once_its_crashed_node_is_tainted(cluster, namespace, machine):
     node = redis_with_a_key(cluster, namespace)
     machine.crash(node)

@@ -188,6 +188,7 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, tell):
     assert services == {"queue", "redis", "redis-headless"}
 
 
+@pytest.mark.thorough
 def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
     applying = hand_written.applying
     headless = pods.service("queue-headless", 6379)
@@ -207,6 +208,7 @@ def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
     assert "redis://queue" not in refused.partition("empty it yourself")[2]
 
 
+@pytest.mark.thorough
 def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
     with hand_written.under_load(tmp_path) as log:
         told = hand_written.struck(signal.SIGINT, tmp_path / "interrupted")
@@ -218,6 +220,7 @@ def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
 
 
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tell):
     applying.cluster.apply(
         pods.service("queue", 6379),
@@ -243,6 +246,7 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tel
     tell(f"migrate, to three servers: no add for {longest_wait(log):.2f} s")
 
 
+@pytest.mark.thorough
 def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, tell):
     applying.cluster.apply(*charts.valkey_helm(), namespace=applying.namespace)
     applying.spec(engine={"kind": "valkey", "image": charts.VALKEY})
@@ -256,6 +260,7 @@ def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, tell):
     tell(f"migrate, valkey-helm: no add for {longest_wait(log):.2f} s")
 
 
+@pytest.mark.thorough
 def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, tell):
     authority = Authority(tmp_path / "authority")
     host = f"queue-redis-master.{applying.namespace}.svc"
@@ -290,6 +295,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     tell(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f} s")
 
 
+@pytest.mark.thorough
 def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     applying.cluster.apply(*charts.redis_ha(), namespace=applying.namespace)
     applying.spec()

@@ -145,6 +145,7 @@ def test_every_query_of_the_dashboard_has_data(deployed, server):
     ],
     ids=["pod", "exporter", "server"],
 )
+@pytest.mark.thorough
 def test_redis_down_alert_is_pending_fires_and_resolves(gone, back, deployed, server):
     assert "RedisDown" not in server.alerts()
     deployed.kubectl(*gone)

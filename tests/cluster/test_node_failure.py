@@ -40,6 +40,7 @@ def taints(cluster: Cluster, node: str) -> set[str]:
     return {one["key"] for one in cluster.get("node", node)["spec"].get("taints", ())}
 
 
+@pytest.mark.thorough
 def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deployed):
     here = node_of(deployed)
     for node, told in ((here, "is not off"), ("node9", "no node node9")):
@@ -66,6 +67,7 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
     assert OUT_OF_SERVICE not in taints(cluster, node)
 
 
+@pytest.mark.thorough
 def test_two_servers_on_one_volume_lose_acknowledged_writes(
     cluster: Cluster, deployed: Deployed, machine: Machine, tell: Callable[[str], None]
 ) -> None:

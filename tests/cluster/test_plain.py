@@ -12,6 +12,7 @@ from tests.support.tls_servers import Authority
 ACCESS = {"tlsSecret": "tls"}
 
 
+@pytest.mark.thorough
 def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, tmp_path, tell):
     applying = Applying(cluster, namespace, tmp_path)
     certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
@@ -38,6 +39,7 @@ def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, t
 
 
 @pytest.mark.usefixtures("machine")  # whose namespaces select only two of the four nodes
+@pytest.mark.thorough
 def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, namespace, tmp_path):
     applying = Applying(cluster, namespace, tmp_path)
     deployed = Deployed(cluster, namespace, applying.spec(profile="plain"))

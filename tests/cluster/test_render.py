@@ -65,6 +65,7 @@ environments: {}
 @pytest.mark.parametrize(
     "text", ["", EVERYTHING, SENTINEL], ids=["defaults", "everything", "sentinel"]
 )
+@pytest.mark.thorough
 def test_objects_pass_strict_validation_unchanged(text, cluster, namespace):
     file = specfile.read(text, source="sturdis.yaml")
     for deployment in (file.base, *file.environments.values()):
@@ -136,6 +137,7 @@ def defined(cluster: Cluster) -> Iterator[None]:
             cluster.kubectl("delete", *made)
 
 
+@pytest.mark.thorough
 def test_operator_resources_pass_strict_validation(cluster, namespace):
     with defined(cluster):
         for form in operators.FORMS.values():

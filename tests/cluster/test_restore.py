@@ -118,6 +118,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 
 
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
     lines = "topology: sentinel\nproxy: {image: null}\n"
     with archived(cluster, bucket, tmp_path, lines, PODS) as deployed:

@@ -78,6 +78,7 @@ def as_user(
         guarded.cluster.kubectl("delete", "clusterrolebinding", f"{guarded.namespace}-{role}")
 
 
+@pytest.mark.thorough
 def test_role_suffices_for_verify_and_doctor(guarded, as_user):
     found = as_user("verify", "verify", "--json")
     checks = {one["id"]: one for one in json.loads(found.stdout)["checks"]}
@@ -100,12 +101,14 @@ def test_role_suffices_for_apply_and_grow(guarded, as_user):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.thorough
 def test_role_suffices_for_a_drill(guarded, as_user):
     guarded.kubectl("label", "namespace", guarded.namespace, "sturdis/drills=allowed")
     done = as_user("drill", "drill", "run", "pod-delete", "--rounds", "1")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.thorough
 def test_role_suffices_for_migrate(guarded, as_user):
     assert guarded.sturdis("cli", "flushall").stdout == "OK\n", "what other tests left"
     old = (pods.service("queue", 6379), pods.stateful_redis("queue", deployments.IMAGE, "1Gi"))

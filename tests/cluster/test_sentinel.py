@@ -41,6 +41,7 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, tell):
 
 
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_all_members_get_new_passwords_before_a_restart(deployed):
     """As after a Secret that was lost, and made anew."""
     keys = ("password", "exporter-password", "sturdis-password")
@@ -64,6 +65,7 @@ truncate -s 40 /data/appendonlydir/*.incr.aof
 
 
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, tell):
     def cut_the_masters_file_and_lose_all_pods() -> None:
         redis.wait_served()
@@ -82,6 +84,7 @@ for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage
 
 
 @pytest.mark.sentinels
+@pytest.mark.thorough
 def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, tell):
     redis = Replicated(deployed, tmp_path, tell)
     redis.wait_served()

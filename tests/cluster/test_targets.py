@@ -32,6 +32,7 @@ ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive m
 @pytest.mark.parametrize(
     "verb", [one for one in targets.parameters() if ELSEWHERE.isdisjoint(one.values)]
 )
+@pytest.mark.thorough
 def test_a_verb_covers_the_pod_or_refuses_it(pod, verb, tmp_path):
     deployed, address = pod
     words = ("--context", deployed.cluster.context, "--spec", str(deployed.file))

@@ -82,6 +82,7 @@ def follow_advice(applying: Applying, printed: str) -> None:
         assert done.stdout, command + done.stderr
 
 
+@pytest.mark.thorough
 def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, tell):
     applying = Applying(cluster, namespace, tmp_path)
     deployed = Deployed(cluster, namespace, applying.spec(access=CLOSED))
@@ -141,6 +142,7 @@ def runbook() -> dict[str, list[str]]:
 
 @pytest.mark.tier("gitops")
 @pytest.mark.xdist_group("namespace redis or Argo CD")
+@pytest.mark.thorough
 def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
     def follow(topology: str, part: str) -> str:
         kept.repository.spec.write_text(kept.text(f"{closed}topology: {topology}\n"))

@@ -92,6 +92,7 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
 
 
 @pytest.mark.parametrize(("old", "new"), [(REDIS_8, REDIS_7), (REDIS_8, VALKEY), (VALKEY, REDIS_8)])
+@pytest.mark.thorough
 def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, new):
     on(applying, old)
     applying.apply()

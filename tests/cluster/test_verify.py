@@ -69,12 +69,14 @@ def test_a_healthy_deployment_passes_every_check(running):
     "engine",
     ['{kind: redis, image: "redis:7.0.15"}', '{kind: valkey, image: "valkey/valkey:9.1.2"}'],
 )
+@pytest.mark.thorough
 def test_other_servers_of_the_matrix_pass_as_well(cluster, tmp_path, engine):
     with deployments.deployed(cluster, tmp_path, lines=f"engine: {engine}\n") as found:
         answer = found.verify("--restart", "--yes")
         assert (answer.status, answer.not_passed) == (0, OPEN), answer.checks
 
 
+@pytest.mark.thorough
 def test_password_clears_all_warnings_and_is_never_shown(guarded):
     found = guarded.verify()
     assert (found.status, found.not_passed) == (0, {}), found.checks
@@ -107,6 +109,7 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
          {"cluster.drift": "configmap/redis-config: data[redis.conf] appendonly no"}),
     ],
 )  # fmt: skip
+@pytest.mark.thorough
 def test_detects_manual_changes(changed, what, patch, told):
     changed.kubectl("patch", what, "--type=merge", "-p", patch)
     found = changed.verify()
@@ -125,6 +128,7 @@ def test_another_start_script_leaves_a_known_defect_open(changed):
 
 
 @pytest.mark.parametrize("what", OBJECTS)
+@pytest.mark.thorough
 def test_detects_deleted_objects(changed, what):
     changed.kubectl("delete", what)
     found = changed.verify()
@@ -142,12 +146,14 @@ def test_detects_deleted_objects(changed, what):
         ({"storage": "{class: other, size: 1Gi}"}, {"cluster.claim": "fail"}),
     ],
 )
+@pytest.mark.thorough
 def test_detects_drift_from_the_spec(running, line, verdicts):
     found = running.verify(spec=running.with_spec(**line))
     assert {check: found.verdict(check) for check in verdicts} == verdicts
     assert found.status == 1
 
 
+@pytest.mark.thorough
 def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         claim = "persistentvolumeclaim/data-redis-0"

@@ -28,6 +28,7 @@ def uid(running: Deployed) -> str:
     return str(running.get("pod", POD)["metadata"]["uid"])
 
 
+@pytest.mark.thorough
 def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
     before = uid(running)
     assert running.sturdis("cli", "set", "mine", "1").stdout == "OK\n"

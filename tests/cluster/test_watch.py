@@ -53,6 +53,7 @@ def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
+@pytest.mark.thorough
 def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
     watched = "monitoring: {watch: {secret: urls, every: 3s}}\n"
     with archived(cluster, bucket, tmp_path, watched, PODS[:1]) as deployed:

@@ -37,6 +37,7 @@ def test_list_shows_drills_unsupported_on_kubernetes(redis):
         assert lacking[name][-1].endswith("this kind of target never has it")
 
 
+@pytest.mark.thorough
 def test_a_deleted_pod_costs_no_acknowledged_job(redis, tell):
     before = redis.uid()
     drilled = drill(redis, "pod-delete")

@@ -44,6 +44,7 @@ def redis(cluster, tmp_path_factory):
 
 
 @pytest.mark.usefixtures("machine")
+@pytest.mark.thorough
 def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_path, tell):
     twice = msgspec.structs.replace(SCENARIO, rounds=2, observe=0.0)
     before, mended = redis.status()["restartCount"], []
@@ -71,6 +72,7 @@ def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, tell
     holds(outcome)
 
 
+@pytest.mark.thorough
 def test_counts_jobs_lost_to_a_fault(redis, tmp_path, tell):
     delayed = msgspec.structs.replace(LOAD, longest_delay=5000)
     scenario = msgspec.structs.replace(SCENARIO, load=delayed)

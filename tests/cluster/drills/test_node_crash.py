@@ -45,6 +45,7 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, tell):
     )
 
 
+@pytest.mark.thorough
 def test_killed_drill_is_undone(redis, machine):
     cluster = redis.deployed.cluster
     with marked_node(redis) as node:

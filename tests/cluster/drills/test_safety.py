@@ -96,6 +96,7 @@ def test_unmarked_node_is_not_powered_off(redis, hands, tmp_path):
         (["true", "{pod}"], "the hook `kill` succeeded, and the server still runs"),
     ],
 )
+@pytest.mark.thorough
 def test_reports_failing_or_ineffective_hook(hook, told, redis, hands):
     before = redis.status()["containerID"]
     drilled = hands.drill({"kill": hook}, **KILL)
