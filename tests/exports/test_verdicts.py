@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sturdis.bullmq.changes import fold
 from sturdis.bullmq.events import MOVES, Event
-from sturdis.exports.journal import capture
 from sturdis.exports.ledger.verdicts import Absence, Gap, Silence, explain, judge
 
 pytestmark = pytest.mark.pure
@@ -58,9 +58,11 @@ def test_jobs_that_left_without_an_event_are_explained(signs, kind):
 )
 def test_folding_keeps_each_new_job_and_each_last_state(history):
     events = [Event(f"{n}-0", kind, job.encode(), {}) for n, (kind, job) in enumerate(history, 1)]
-    changes = capture.fold(events)
-    assert [change.added for change in changes if change.added] == [
+    changes = fold(events)
+    assert sorted(change.added for change in changes if change.added) == sorted(
         event.id for event in events if event.kind == "added"
-    ]
+    )
+    last_events = [int(change.event.removesuffix("-0")) for change in changes]
+    assert last_events == sorted(last_events)
     last_states = {job: kind.replace("added", "waiting") for kind, job in history}
     assert {change.id: change.state for change in changes} == last_states

@@ -50,6 +50,9 @@ def test_every_field_of_journals_and_records_is_read(stored):
         assert len(names) == len([*folder.glob("journal/*")]) > 0
         for segment in segments.read(store, names):
             written = json_lines(folder / segment.name)
+            for block in written:  # an empty list is read, but no longer written
+                if block.get("schedulers") == []:
+                    del block["schedulers"]
             stored.hold_fields(written, [segment.header, *segment.blocks], segment.name)
         for path in folder.glob("exports/*.json"):
             content = path.read_bytes()

@@ -12,6 +12,7 @@ from sturdis.address import Address
 from sturdis.bullmq.events import parse
 from sturdis.bullmq.queues import Queue
 from sturdis.exports.journal import capture
+from sturdis.exports.journal.segments import Block
 from sturdis.jobs import reader
 from sturdis.jobs.follow import Follower
 from sturdis.queues import export_run
@@ -141,9 +142,9 @@ def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
     leave_free(server, 2 << 20)
     unread = []
     with linked(server) as link:
-        changes = capture.fold(events.read(link, QUEUE))
-        chunks = capture.with_contents(link, QUEUE, changes, lambda: unread.append(1))
-        saved = [(change.id, bool(change.fields)) for chunk in chunks for change in chunk]
+        reading = capture.Reading(Block("bull", QUEUE.name, 0, 0), [*events.read(link, QUEUE)])
+        assert [*capture.read_jobs(link, {QUEUE: reading}, lambda: unread.append(1))]
+    saved = [(change.id, bool(change.fields)) for change in reading.block.changes]
     assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
 
 

@@ -68,6 +68,8 @@ class Baseline:
         self.file: BinaryIO | None = None
         """The export file, open but unlinked; None if the next export must be a full one."""
         self.queues: Mapping[Queue, Sighting] = {}
+        self.published: Mapping[Queue, Collection[bytes]] = {}
+        """The jobs that Bull has published events of since, for each queue that was followed."""
         self._run_ids: Sequence[str] = ()
         self._full_ms, self._full_at = 0, 0.0
 
@@ -100,6 +102,8 @@ class Changes(Struct, frozen=True):
     before: Mapping[Queue, Sighting]
     idle: Collection[Queue]
     """The queues that have not changed, and are copied without reading their jobs."""
+    published: Mapping[Queue, Collection[bytes]] = {}
+    """As in `Baseline`."""
 
 
 def write(
@@ -127,7 +131,7 @@ def write(
             previous_export = EarlierExport(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line
             previous_export, states = EarlierExport(earlier_database, previous, {}), {}
-        for link, db, local_majors in export_run.by_location(masters, majors):
+        for link, db, local_majors in masters.by_location(majors):
             with queues.selected(link, db), spill(export_index.SCHEMA) as database:
                 index = Index(database, local_majors)
                 exporter = _ChangeExporter(
@@ -159,7 +163,7 @@ class _ChangeExporter(JobExporter):
             self.scan(changed, KEYS_A_STEP)
         # All of this comes first, since a parent is read again if a child in any queue has changed.
         for queue in known - self._idle:
-            self._compare(queue, changes.before[queue].state, changes.now[queue])
+            self._compare(queue, changes)
         export_run.write_jobs(self)
         for queue in self.majors:
             if queue in self._idle:
@@ -205,10 +209,10 @@ class _ChangeExporter(JobExporter):
         self._mark_changed(queue, [part.owner for part in parts])
         super().record_ambiguous(queue, unexplained)
 
-    def _mark_changed(self, queue: Queue, ids: Sequence[bytes]) -> None:
+    def _mark_changed(self, queue: Queue, ids: Collection[bytes]) -> None:
         self._earlier.mark_changed(self._db, [queue.key(job) for job in ids])
 
-    def _compare(self, queue: Queue, before: QueueState, now: Sighting) -> None:
+    def _compare(self, queue: Queue, changes: Changes) -> None:
         """Mark the jobs of a queue that have a new event, or a new state or score."""
 
         def record(state: str, ranked: Ranked) -> None:
@@ -216,11 +220,14 @@ class _ChangeExporter(JobExporter):
             self.index.rank(queue, state, pairs)
             self._earlier.see(queue, state, [(job, None) for job, _rank in pairs])
 
-        has_all_events = self._read_events(queue, before, now.state.before.last_event)
+        before, now = changes.before[queue].state, changes.now[queue].state
+        self._mark_changed(queue, changes.published.get(queue, ()))
+        last = now.before.last_event
+        has_all_events = queue in changes.published or self._read_events(queue, before, last)
         if not (self.walk_lists(queue, record) and has_all_events):
             self._earlier.mark_all_changed(queue)
             return
-        for state in (name for name in SCORED if now.state.counts.get(name)):
+        for state in (name for name in SCORED if now.counts.get(name)):
             for page in lists.places(self.link, queue, state, lists.PAGE):
                 self._earlier.see(queue, state, [(job, float(page[job])) for job in page])
         self._compare_deduplication(queue)

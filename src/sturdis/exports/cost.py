@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from sturdis.exports.journal.census import COUNT_SECONDS
 from sturdis.exports.journal.recorder import BILLED, USUAL
-from sturdis.exports.records import Record
+from sturdis.exports.records import QueueState, Record
 from sturdis.jobs.waiting import BLOCK_MS
 
 DAY_MS = 86_400_000
@@ -23,6 +23,9 @@ OF_NEW_JOB = 2
 OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
 """Commands per read of the event streams, per poll of a busy master, and per queue count."""
 
+OF_READ_QUEUE, OF_LOOKED_QUEUE = 3, 2
+"""Commands per read for each busy queue, and per poll for each queue of a busy master."""
+
 
 class Cost(Struct, frozen=True):
     """The estimated number of commands per day."""
@@ -37,7 +40,7 @@ def of_a_day(full: Record) -> Cost:
     """Estimate the commands per day from the record of a full export."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
     full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
-    eventless = [state for state in full.queues if not state.progress.last_event]  # always read
+    eventless = [] if full.is_journaled else _of_bull(full)  # always read
     fixed = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(eventless)
     fixed += OF_CHANGED_JOB * sum(state.jobs for state in eventless)
 
@@ -56,12 +59,19 @@ def of_a_day(full: Record) -> Cost:
     )
 
 
+def _of_bull(record: Record) -> list[QueueState]:
+    return [state for state in record.queues if not state.progress.last_event]
+
+
 def _of_journal(record: Record) -> Cost:
     if not record.is_journaled:
         return Cost(0, 0)
     pace, day = BILLED if record.journal_ms > USUAL.window_ms else USUAL, DAY_MS / 1000
     polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
-    of_read = OF_READ * record.masters + len(record.queues)  # each busy stream is measured
-    busy = of_read * day / pace.read_seconds + OF_LOOK * polls + OF_COUNT * counts
-    return Cost(round(polls + record.masters * DAY_MS / BLOCK_MS), round(busy))
+    of_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)
+    of_looks = OF_LOOK * polls + OF_LOOKED_QUEUE * len(record.queues) * day / pace.look_seconds
+    busy = of_read * day / pace.read_seconds + of_looks + OF_COUNT * counts
+    # Each poll checks a subscription too, and whether the server has room for its messages.
+    idle = polls * (3 if _of_bull(record) else 1) + record.masters * DAY_MS / BLOCK_MS
+    return Cost(round(idle), round(busy))

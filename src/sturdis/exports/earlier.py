@@ -21,7 +21,7 @@ from sturdis.jobs.reader import MORE
 
 SCHEMA = """
 CREATE TABLE jobs (
-    db, key, queue, id, at, state, score, is_in_place, has_changed, has_key,
+    db, key, queue, id, at, state, score, is_in_place, has_changed, has_key, rank,
     PRIMARY KEY (db, key)
 ) WITHOUT ROWID;
 CREATE TABLE children (db, parent, child, is_awaited, PRIMARY KEY (db, parent, child))
@@ -95,7 +95,9 @@ class EarlierExport:
         # A running job updates its data and writes its log without an event.
         flags = (job.state == ORPHANED, job.state == "active")
         row = (db, key, self._numbers[queue], name, offset, job.state, score, *flags)
-        self._run("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0)", row)
+        self._run(
+            "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)", (*row, job.rank)
+        )
         for part, suffix in MORE.items():
             if getattr(job, part):
                 self._add_part(queue, name + suffix)
@@ -124,8 +126,8 @@ class EarlierExport:
         return self._run(query, self._key(queue, suffix)).fetchone() is not None
 
     def jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
-        """Yield the ids and states of a queue's jobs, in file order."""
-        query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY at"
+        """Yield the ids and states of a queue's jobs, in the order of its lists."""
+        query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY rank, at"
         return self._run(query, (self._numbers[queue],))
 
     def see_all(self, queue: Queue) -> None:

@@ -43,11 +43,11 @@ class Pulse(Struct, frozen=True):
 
     def is_continued_by(self, later: "Pulse") -> bool:
         """Return whether events cover all changes since. A restore writes jobs without events."""
-        return bool(self.last_event) and self.sizes.get(_MARKS) == later.sizes.get(_MARKS)
+        return self.sizes.get(_MARKS) == later.sizes.get(_MARKS)
 
     def is_idle_until(self, later: "Pulse") -> bool:
         """Return whether nothing has changed since. A running job changes without events."""
-        return bool(self.last_event) and self == later and "active" not in self.sizes
+        return self == later and "active" not in self.sizes
 
 
 def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
@@ -161,12 +161,12 @@ def progress(link: Link, queue: Queue) -> Progress:
 
 def run_ids(masters: Masters) -> tuple[str, ...]:
     """Return the `run_id` of each master that reports one."""
-    return tuple(fields["run_id"] for fields in _infos(masters, "server") if "run_id" in fields)
+    return tuple(fields["run_id"] for fields in infos(masters, "server") if "run_id" in fields)
 
 
 def counters(masters: Masters) -> Counters:
     """Read the INFO counters that reveal a restart, a flush or an eviction."""
-    stats, commands = _infos(masters, "stats"), _infos(masters, "commandstats")
+    stats, commands = infos(masters, "stats"), infos(masters, "commandstats")
     evictions = flushes = None
     if all("evicted_keys" in fields for fields in stats):
         evictions = sum(number(fields, "evicted_keys") for fields in stats)
@@ -176,7 +176,16 @@ def counters(masters: Masters) -> Counters:
     return Counters(run_ids(masters), flushes, evictions)
 
 
-def _infos(masters: Masters, section: str) -> list[Mapping[str, str]]:
+def may_evict_jobs(fields: Mapping[str, str]) -> bool:
+    """Return whether the keys that a server has evicted may be jobs, given its INFO.
+
+    BullMQ sets no expiry on them. With `noeviction`, the policy has been changed since.
+    """
+    return not fields.get("maxmemory_policy", "").startswith("volatile")
+
+
+def infos(masters: Masters, section: str) -> list[Mapping[str, str]]:
+    """Return a section of INFO of each master; it is empty where it is refused."""
     answers = (info(link, section) for link in masters.links.values())
     return [{} if isinstance(fields, Unseen) else fields for fields in answers]
 

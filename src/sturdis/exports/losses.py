@@ -8,6 +8,7 @@ from sturdis import former
 from sturdis.archive.loss import losses
 from sturdis.archive.loss.losses import MARKS, Marks
 from sturdis.archive.stores.store import Store
+from sturdis.bullmq.changes import ended
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.bullmq.text import to_bytes
 from sturdis.errors import ArchiveError
@@ -65,7 +66,7 @@ def _restored_queues(
         record = storage.record_of(store, loss)
         exported = {state.name: state for state in record.queues}
         checks = {
-            (state.prefix, state.queue, state.db): _Check(server, state, exported[state.name])
+            (state.prefix, state.queue, state.db): _Check(server, state, exported[state.name], loss)
             for state in states
         }
         pending = set(checks)
@@ -91,8 +92,10 @@ class _Check:
     no unfinished jobs, and then one is enough.
     """
 
-    def __init__(self, server: Paired, now: QueueState, exported: QueueState) -> None:
-        self.name, self._live, self._exported = now.name, now, exported
+    def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
+        self.name, self._live = now.name, now
+        # The id of an evicted job stays in its list, and gets events although the job is gone.
+        self._since = "" if loss.kind == "eviction" else exported.before.last_event
         with server.select(now.name) as (link, queue):
             self._link, self._queue = link, queue
         self._batch: list[JobLine | SchedulerLine] = []
@@ -158,13 +161,11 @@ class _Check:
                 if mark[0].endswith(file_suffix) or b"@" not in mark[0]
             )
             self._restored = set(self._marks.read(fields))
-            if since := self._exported.before.last_event:
+            if since := self._since:
                 now, entry = self._live.progress, event_order(since)
                 is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
                 if is_complete and now.last_event:
-                    later = events.read(self._link, self._queue, since, now.last_event)
-                    entries = ((event_order(event.id), event.fields) for event in later)
-                    self._ran = losses.events_since(entry, entries, is_untrimmed=True).ran
+                    self._ran = ended(events.read(self._link, self._queue, since, now.last_event))
         return self._restored
 
     def _fields(self) -> Iterator[tuple[bytes, bytes]]:

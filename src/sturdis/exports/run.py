@@ -212,11 +212,11 @@ class Exporter:
         server = self._server = replace(
             self._server, address=failover.current_address(self._server)
         )
-        before, every_ms = self._newest, round(1000 * self._every)
+        before = self._newest
         adopt = self._adopt and before is None
         record = self._newest = taking.take(
-            server, self._store, every_ms, self._checkpoint, adopt=adopt, previous=before,
-            baseline=self._baseline, journal=self._journal,
+            server, self._store, lambda: round(1000 * self._every), self._checkpoint, adopt=adopt,
+            previous=before, baseline=self._baseline, journal=self._journal,
         )  # fmt: skip
         self._notify(Exported(record, is_first=before is None))
         if self._failing_since is not None:

@@ -54,7 +54,7 @@ Checkpoint = Callable[[], None]
 def take(
     server: Reached,
     store: Store,
-    every_ms: int,
+    every_ms: int | Callable[[], int],
     checkpoint: Checkpoint = lambda: None,
     *,
     adopt: bool = False,
@@ -65,7 +65,8 @@ def take(
     """Store an export of all queues and the jobs that are gone since the last; return its record.
 
     With `previous`, the record that the last call returned, a large store need not be listed.
-    With the `baseline` of the last call, only changed jobs are read. A `journal` is started.
+    With the `baseline` of the last call, only changed jobs are read. A `journal` is started,
+    and `every_ms` may be a function that depends on what it finds.
 
     Raises:
         ArchiveError: `archive.not_ours`, unless `adopt` is set; as for `storage.require_usable`.
@@ -81,7 +82,7 @@ def take(
                 sources, count = live.sources(server, masters), masters.count
                 counters = live.counters(masters)
                 paired = _pair(store, previous, server, masters, counters.run_ids, adopt=adopt)
-                began = _begin(store, listing, previous, journal)
+                began = _begin(store, listing, previous, base, journal)
                 known = _with_returns(store, listing, previous, paired, checkpoint)
             full_ms = base.begin(began, counters.run_ids)
             sightings, commands = _export(link, server.name, path, base, checkpoint)
@@ -90,6 +91,7 @@ def take(
             lost = _compare(store, previous, later, path, paired, journal=journal, check=checkpoint)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
         base.keep(path, sightings)
+    every_ms = every_ms() if callable(every_ms) else every_ms
     record = Record(
         time_ms=began, took_ms=max(0, clock.now_ms() - began), every_ms=every_ms, sources=sources,
         masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known,
@@ -116,7 +118,11 @@ def _with_history(
 
 
 def _begin(
-    store: Store, listing: Listing, previous: Record | None, journal: Recorder | None
+    store: Store,
+    listing: Listing,
+    previous: Record | None,
+    base: Baseline,
+    journal: Recorder | None,
 ) -> int:
     """Choose a new export's time. Journal segments after that time belong to it."""
     # After a step of the clock, the newest name must still be the newest export.
@@ -127,7 +133,7 @@ def _begin(
     if journal is None:
         return after_ms
     uploader = journal.start(previous, after_ms)
-    journal.sync()
+    base.published = journal.published(previous.time_ms if previous else after_ms)
     return uploader.stamp(after_ms)
 
 
@@ -142,6 +148,8 @@ def _compare(
     check: Checkpoint,
 ) -> Findings:
     """Store the accidents between the previous export and the one in a file."""
+    if journal:
+        journal.note_jobs(path, later.time_ms)
     if previous is None:
         return Findings()
     followed = (journal and journal.sync()) or ()
@@ -255,10 +263,16 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
 
     before = baseline.queues
     pulses = {queue: pulse(queue, sighting.pulse) for queue, sighting in before.items()}
+    with_events = {
+        queue: sighting
+        for queue, sighting in before.items()
+        if sighting.pulse.last_event or queue in baseline.published
+    }
     now = {
         queue: replace(sighting, state=replace(sighting.state, before=sighting.state.progress))
-        for queue, sighting in before.items()
+        for queue, sighting in with_events.items()
         if sighting.pulse.is_idle_until(pulses[queue])
+        and not baseline.published.get(queue)
         and sighting.state.master == masters.name_of(queue)
     }
     idle = {*now}
@@ -273,7 +287,7 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
             states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
         )
     in_order = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
-    return Changes({queue: now[queue] for queue in in_order}, before, idle)
+    return Changes({queue: now[queue] for queue in in_order}, with_events, idle, baseline.published)
 
 
 def _write(

@@ -31,6 +31,22 @@ from sturdis.restore.run import temporary_folder
 
 EXAMPLES, PAGE = 8, 500
 
+EVENTS_SCHEMA = ""
+
+
+class Events(events.Events):
+    """The events of one queue since an export. They no longer need a database."""
+
+    def __init__(
+        self,
+        link: Link,
+        queue: Queue,
+        exported: QueueState,
+        database: object,  # noqa: ARG002
+        number: int,  # noqa: ARG002
+    ) -> None:
+        super().__init__(link, queue, exported)
+
 
 class Recovered(Struct, frozen=True):
     """The deleted jobs that were found in the archive."""

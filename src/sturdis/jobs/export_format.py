@@ -138,6 +138,8 @@ class JobLine(QueuePart, kw_only=True):
     fields: Mapping[str, str]
     place: str
     """Its score, or in a list the id of the job ahead of it."""
+    rank: Natural = 0
+    """In a list, its position from 1 on: a parent is written after the jobs behind it."""
     release: Natural | None = None
     major: Natural | None = None
     """Replaces `release` in version 2."""

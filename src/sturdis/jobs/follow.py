@@ -1,12 +1,13 @@
 """Follows the events of many queues, and reports where some were missed. It only reads.
 
 A read takes two commands, in a Redis Cluster for each slot, and one to measure each busy stream.
+They are sent together, so that more queues take no more round trips.
 """
 
 import re
 import selectors
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Literal
 
@@ -19,9 +20,9 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.local import clock
 from sturdis.redis import budget, events, queues
-from sturdis.redis.client import Link, NoRoomError, RefusedError
+from sturdis.redis.client import Link, NoRoomError, RefusedError, ask
 from sturdis.redis.masters import Masters
-from sturdis.replies import Command, ErrorReply, Reply
+from sturdis.replies import Command, ErrorReply, Reply, array, count
 
 EVENTS_AT_ONCE = 10_000
 """Most events of one read, of all queues together, unless there are hundreds of busy queues."""
@@ -119,9 +120,10 @@ class Follower(AbstractContextManager["Follower"]):
     def read(self, masters: Masters) -> list[Batch]:
         """Return the new events and gaps of each queue that has any, without waiting."""
         batches, self.unread = [], {}
-        for link, db, names in self.groups(masters):
+        self._by_slot |= masters.is_cluster
+        for link, db, cursors in masters.by_location(self.cursors):
             with queues.selected(link, db):
-                batches += self._read_streams(link, names)
+                batches += self._read_streams(link, [*cursors])
         self._renew_subscriptions(masters)
         published = self._read_published()
         for batch in batches:
@@ -129,25 +131,24 @@ class Follower(AbstractContextManager["Follower"]):
         self._unverified = {*self.unread}
         return [*batches, *published]
 
-    def groups(self, masters: Masters) -> list[tuple[Link, int | None, list[Queue]]]:
-        """Return the queues that one XREAD can name, with their connection and database."""
-        by_place: dict[tuple[int, int | None], list[Queue]] = defaultdict(list)
-        for queue in self.cursors:
-            slot = slots.slot_of(queue.key("events")) if masters.is_cluster or self._by_slot else 0
-            by_place[slot, queue.db].append(queue)
-        return [(masters.link_of(names[0]), db, names) for (_slot, db), names in by_place.items()]
+    def groups(self, names: Iterable[Queue]) -> list[list[Queue]]:
+        """Split the queues of one database into those that one XREAD can name."""
+        by_slot: dict[int, list[Queue]] = defaultdict(list)
+        for queue in names:
+            by_slot[slots.slot_of(queue.key("events")) if self._by_slot else 0].append(queue)
+        return [*by_slot.values()]
 
     def _read_streams(self, link: Link, names: list[Queue]) -> list[Batch]:
         wanted = names
         if budget.room(link).fits_any_item:
-            with_news = _xread(link, {queue: self.cursors[queue] or "0-0" for queue in names}, 1)
+            with_news = self._xread(link, self.groups(names), self.cursors, 1)
             wanted = [queue for queue in names if queue in with_news or queue in self._unverified]
         if not wanted:
             return []
         # The last event is read again: only if it is still there has nothing been trimmed since.
         starts = {queue: just_before(self.cursors[queue]) for queue in wanted}
         limit = max(MIN_EVENTS_OF_QUEUE, min(events.PAGE, EVENTS_AT_ONCE // len(wanted)))
-        replies = _xread(link, starts, limit)
+        replies = self._xread(link, self.groups(wanted), starts, limit)
         batches = []
         for queue in wanted:
             try:
@@ -163,6 +164,34 @@ class Follower(AbstractContextManager["Follower"]):
             if batch.events or batch.gap:
                 batches.append(batch)
         return batches
+
+    def _xread(
+        self, link: Link, groups: list[list[Queue]], cursors: dict[Queue, str], limit: int
+    ) -> dict[Queue, Reply]:
+        """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
+        commands = [xread(group, cursors, "COUNT", limit) for group in groups]
+        if limit == 1:  # measuring these would take a command for each idle queue
+            replies: Sequence[Reply] = link.call_all(commands)
+        else:
+            replies = budget.call_all(link, commands, is_divisible=True)
+        entries: dict[Queue, Reply] = {}
+        one_by_one: list[list[Queue]] = []
+        for group, reply in zip(groups, replies, strict=True):
+            if not isinstance(reply, ErrorReply):
+                names = {queue.key(b"events"): queue for queue in group}
+                for stream in array(reply):
+                    match stream:
+                        case (bytes(key), stream_entries):
+                            entries[names[key]] = stream_entries
+            elif len(group) > 1:
+                # A proxy may hide a cluster. Or one key is too large, or is not a stream.
+                self._by_slot |= "CROSSSLOT" in reply.text
+                one_by_one += ([queue] for queue in group)
+            elif reply is budget.NO_ROOM:
+                entries[group[0]] = reply
+            elif not reply.text.startswith("WRONGTYPE"):
+                raise RefusedError(f"XREAD is refused: {reply.text}")
+        return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
 
     def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
         remaining = events.read_range(link, queue, "XRANGE", self.cursors[queue] or "-", "+")
@@ -184,9 +213,8 @@ class Follower(AbstractContextManager["Follower"]):
         extent = events.extent(link, queue)
         gap = extent.break_after(cursor)
         if entries:
-            return Batch(
-                queue, entries, "" if gap == "reset" and not cursor else gap, entries[-1].id
-            )
+            is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(link, queue, extent))
+            return Batch(queue, entries, "" if is_whole else gap, entries[-1].id)
         if gap != "rollback":
             return Batch(queue, (), gap)
         return Batch(queue, (), gap, events.last_id(link, queue, cursor))
@@ -244,31 +272,19 @@ class Follower(AbstractContextManager["Follower"]):
                 self._interrupted.add(queue)
 
 
-def _xread(link: Link, cursors: dict[Queue, str], limit: int) -> dict[Queue, Reply]:
-    """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
-    keys = {queue.key(b"events"): queue for queue in cursors}
-    command: Command = ("XREAD", "COUNT", limit, "STREAMS", *keys, *cursors.values())
-    # Measuring streams only to learn which have news would take a command for each idle queue.
-    reply = (
-        link.call(*command)
-        if limit == 1
-        else budget.call_all(link, [command], is_divisible=True)[0]
-    )
-    if reply is budget.NO_ROOM:
-        return dict.fromkeys(cursors, reply)
-    if isinstance(reply, ErrorReply):
-        if not reply.text.startswith("WRONGTYPE"):
-            raise RefusedError(f"XREAD is refused: {reply.text}")
-        # One key is another program's, or a job with the id `events`: it must not hide the others.
-        streams = [key for key in keys if link.call("TYPE", key) == b"stream"]
-        stream_cursors = {keys[key]: cursors[keys[key]] for key in streams}
-        return _xread(link, stream_cursors, limit) if stream_cursors else {}
-    entries = {}
-    for stream in reply if isinstance(reply, tuple) else ():
-        match stream:
-            case (bytes(key), stream_entries):
-                entries[keys[key]] = stream_entries
-    return entries
+def _is_too_short_to_trim(link: Link, queue: Queue, extent: events.Extent) -> bool:
+    """Return whether a stream is below its limit, where the server does not count its entries."""
+    if extent.added is not None:
+        return False
+    reads = [("XLEN", queue.key("events")), ("HGET", queue.key("meta"), "opts.maxLenEvents")]
+    length, limit = map(count, ask(link, reads))
+    return length < limit
+
+
+def xread(names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | int) -> Command:
+    """Return the command that reads the events of some queues after their cursors."""
+    streams = [queue.key(b"events") for queue in names]
+    return ("XREAD", *options, "STREAMS", *streams, *(cursors[queue] or "0-0" for queue in names))
 
 
 def may_subscribe(link: Link) -> bool:

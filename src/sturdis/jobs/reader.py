@@ -6,7 +6,8 @@ MULTI. So the state is read before and after each job, and a job that moved is r
 
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress, groupby
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -74,6 +75,13 @@ class ReadJob(Struct, gc=False):
     score: str = ""
     has_moved: bool = False
     """Whether it was seen to change its state, so that it is no orphan."""
+    base: bytes = b""
+    """`PREFIX:QUEUE:`, while it is read."""
+
+    @property
+    def key(self) -> bytes:
+        """The key of its hash."""
+        return self.base + self.id
 
 
 _Job = TypeVar("_Job", Job, ReadJob)
@@ -90,8 +98,8 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, queue, [*places]):
-        jobs = [*_read_contents(link, queue, batch).values()]
+    for batch in _size_batches(link, [*places], queue.key):
+        jobs = _read_contents(link, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
         _add_expiries(link, queue, jobs)
         yield [
             Job(
@@ -104,41 +112,31 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
         ]
 
 
-def read_new(
-    link: Link, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
+def read_by_key(
+    link: Link, keys: Sequence[bytes], bases: Mapping[bytes, bytes], new: Container[bytes]
 ) -> Iterator[list[ReadJob]]:
-    """Yield new jobs without their states, in batches, with two commands for each.
+    """Yield jobs of any queues without their states, in batches.
 
-    Only `parents` can have children yet, and only a deduplicated job has a further key.
+    `bases` has the `ReadJob.base` of each key. `new` jobs have no logs or children yet.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    base = queue.key(b"")
-    for batch in _size_batches(link, queue, ids):
-        hashes = map(
-            to_fields, ask(link, [(b"HGETALL", base + job) for job in batch], measure=False)
-        )
-        jobs = [
-            ReadJob(job, fields, {})
-            for job, fields in zip(batch, hashes, strict=True)
-            if "timestamp" in fields
-        ]
-        _add_parts(link, base, [job for job in jobs if job.id in parents])
-        _add_deduplication(link, base, [job for job in jobs if "deid" in job.fields])
-        yield jobs
+    for batch in _size_batches(link, keys, bytes):
+        yield _read_contents(link, {key: bases[key] for key in batch}, new=new)
 
 
 def skipping_large(
     read_batches: Callable[[Sequence[bytes]], Iterable[list[_Job]]],
     ids: Sequence[bytes],
     skipped: Callable[[bytes], object] = lambda _job: None,
+    id_of: Callable[[_Job], bytes] = attrgetter("id"),
 ) -> Iterator[list[_Job]]:
     """Yield what a reader yields, except for the jobs that the server has no room to send."""
     last = None
     try:
         for jobs in read_batches(ids):
-            last = jobs[-1].id if jobs else last
+            last = id_of(jobs[-1]) if jobs else last
             yield jobs
     except NoRoomError:
         for job in ids if last is None else ids[ids.index(last) + 1 :]:
@@ -162,7 +160,7 @@ def read_fields(
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, queue, ids, names):
+    for batch in _size_batches(link, ids, queue.key, names):
         verb = "HMGET" if names else "HGETALL"
         replies = ask(link, ((verb, queue.key(job), *names) for job in batch), measure=False)
         hashes = (_fields(reply, names) for reply in replies)
@@ -184,7 +182,7 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, queue, ids):
+    for batch in _size_batches(link, ids, queue.key):
         jobs, unsettled = _read(link, queue, batch)
         for _attempt in range(ATTEMPTS):
             if not unsettled:
@@ -206,13 +204,13 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
 
 
 def _size_batches(
-    link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+    link: Link, ids: Sequence[bytes], key_of: Callable[[bytes], bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[bytes]]:
     """Split ids into batches that the server has room for; raise `NoRoomError` at a larger job."""
     verb = "HMGET" if names else "HGETALL"
     for start in range(0, len(ids), PAGE):
         page = ids[start : start + PAGE]
-        commands: list[Command] = [(verb, queue.key(job), *names) for job in page]
+        commands: list[Command] = [(verb, key_of(job), *names) for job in page]
         sizes, limits = budget.sizes(link, commands), budget.room(link)
         for batch in room.batches(sizes, min(READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
@@ -221,24 +219,34 @@ def _size_batches(
 
 
 def _read_contents(
-    link: Link, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
-) -> dict[bytes, ReadJob]:
+    link: Link, bases: Mapping[bytes, bytes], *, measure: bool = False, new: Container[bytes] = ()
+) -> list[ReadJob]:
     """Return the jobs that exist with their other keys, but without their states."""
-    base = queue.key(b"")
-    keys = [base + job for job in ids]
-    any_part: Command = ("EXISTS", *[key + suffix for key in keys for suffix in MORE.values()])
-    *hashes, has_parts = ask(
-        link, [*[(b"HGETALL", key) for key in keys], any_part], measure=measure
-    )
-    jobs = {
-        job: ReadJob(job, fields, {})
-        for job, fields in zip(ids, map(to_fields, hashes), strict=True)
-        if "timestamp" in fields and job != b"meta"
-    }
-    if has_parts != 0:  # most jobs have none
-        _add_parts(link, base, [*jobs.values()])
-    _add_deduplication(link, base, [job for job in jobs.values() if "deid" in job.fields])
-    return jobs
+    jobs = [ReadJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
+    groups = _by_queue(job for job in jobs if job.key not in new)
+    any_part = [_exists(group, MORE) for group in groups]
+    replies = ask(link, [*any_part, *[(b"HGETALL", key) for key in bases]], measure=measure)
+    for job, reply in zip(jobs, replies[len(groups) :], strict=True):
+        job.fields = to_fields(reply)
+    # Most jobs have no other keys.
+    extended = [group for group, parts in zip(groups, replies, strict=False) if parts != 0]
+    deduplicated = [job for job in jobs if "deid" in job.fields]
+    _add_parts(link, extended)
+    _add_deduplication(link, deduplicated)
+    # A job that was deleted after its hash was read would seem to have no other keys.
+    checked = [job.key for job in chain(*extended, deduplicated)]
+    exists = dict(zip(checked, ask(link, [("EXISTS", key) for key in checked]), strict=True))
+    genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
+    return [job for job in genuine if exists.get(job.key, True)]
+
+
+def _by_queue(jobs: Iterable[ReadJob]) -> list[list[ReadJob]]:
+    """Group jobs for commands with several keys, which must be in one slot of a cluster."""
+    return [[*group] for _base, group in groupby(jobs, attrgetter("base"))]
+
+
+def _exists(jobs: Iterable[ReadJob], parts: Iterable[str]) -> Command:
+    return ("EXISTS", *[job.key + MORE[part] for job in jobs for part in parts])
 
 
 def _read(
@@ -247,7 +255,8 @@ def _read(
     """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
     replies = ask(link, states)
-    jobs = _read_contents(link, queue, ids, measure=measure)
+    bases = dict.fromkeys(map(queue.key, ids), queue.key(b""))
+    jobs = {job.id: job for job in _read_contents(link, bases, measure=measure)}
     for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
@@ -284,29 +293,39 @@ def to_fields(reply: Reply) -> dict[str, str]:
         return dict(zip(escaped, escaped, strict=True))
 
 
-def _add_parts(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
+def _add_parts(link: Link, groups: Sequence[Sequence[ReadJob]]) -> None:
     """Add logs and children. `dependencies` is read first, so no child is missed as it ends."""
-    for (name, kind), suffix in zip(layout.JOB_PARTS.items(), MORE.values(), strict=True):
-        kinds = ask(link, [("TYPE", base + job.id + suffix) for job in jobs])
-        owners = [
-            job for job, key_type in zip(jobs, kinds, strict=True) if key_type == kind.encode()
-        ]
-        contents = read_keys(link, kind, [base + job.id + suffix for job in owners])
-        for job, values in zip(owners, contents, strict=True):
-            # A hash with `opts` is another job, whose id happens to end in this suffix.
-            if values and not (kind == "hash" and "opts" in values[::2]):
-                job.parts[name] = values
-    for job in jobs:
+    for names in (("dependencies",), ("logs", *layout.ENDED_CHILDREN)):
+        searches = [(name, group) for name in names for group in groups]
+        counts = ask(link, [_exists(group, [name]) for name, group in searches])
+        candidates = [(name, job) for name, group in compress(searches, counts) for job in group]
+        kinds = ask(link, [("TYPE", job.key + MORE[name]) for name, job in candidates])
+        owners: dict[str, list[ReadJob]] = {name: [] for name in names}
+        for (name, job), kind in zip(candidates, kinds, strict=True):
+            if kind == layout.JOB_PARTS[name].encode():
+                owners[name].append(job)
+        for name, jobs in owners.items():
+            _add_part(link, name, jobs)
+    for job in chain(*groups):
         if children := job.parts.get("dependencies"):
             ended = {*chain(*(job.parts.get(name, ())[::2] for name in layout.ENDED_CHILDREN))}
             job.parts["dependencies"] = [child for child in children if child not in ended]
 
 
-def _add_deduplication(link: Link, base: bytes, jobs: Sequence[ReadJob]) -> None:
-    names = [to_bytes(job.fields["deid"]) for job in jobs]
+def _add_part(link: Link, name: str, jobs: Sequence[ReadJob]) -> None:
+    kind = layout.JOB_PARTS[name]
+    contents = read_keys(link, kind, [job.key + MORE[name] for job in jobs])
+    for job, values in zip(jobs, contents, strict=True):
+        # A hash with `opts` is another job, whose id happens to end in this suffix.
+        if values and not (kind == "hash" and "opts" in values[::2]):
+            job.parts[name] = values
+
+
+def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
     reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
+    names = [(job.base, to_bytes(job.fields["deid"])) for job in jobs]
     replies = iter(
-        ask(link, ((verb, base + part + name) for name in names for verb, part in reads))
+        ask(link, ((verb, base + part + name) for base, name in names for verb, part in reads))
     )
     for job, owner, ttl, next_job in zip(jobs, replies, replies, replies, strict=True):
         if owner == job.id and ttl != -2:  # noqa: PLR2004  PTTL: the key has just expired

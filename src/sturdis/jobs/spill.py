@@ -10,14 +10,16 @@ CACHE_KIB = 8 << 10
 
 
 @contextmanager
-def spill(schema: str) -> Iterator[sqlite3.Connection]:
+def spill(schema: str, *, is_shared: bool = False) -> Iterator[sqlite3.Connection]:
     """Yield a database with these tables. Its file has no name, so nothing is ever left behind.
+
+    With `is_shared`, several threads may use it, one at a time.
 
     Raises:
         OutputError: `output.file`: the temporary folder is full or cannot be written.
     """
     try:
-        with closing(sqlite3.connect("")) as database:
+        with closing(sqlite3.connect("", check_same_thread=not is_shared)) as database:
             database.executescript(
                 f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB}; {schema}"
             )

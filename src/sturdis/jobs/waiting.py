@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, suppress
 
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
-from sturdis.jobs.follow import Follower
+from sturdis.jobs.follow import Follower, xread
 from sturdis.redis import budget
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
@@ -69,7 +69,8 @@ class Waiter(AbstractContextManager["Waiter"]):
         """Send a blocking XREAD per group of streams; return False if they must be polled."""
         groups = {
             (str(link.address), frozenset(names)): (link, db, names)
-            for link, db, names in follower.groups(masters)
+            for link, db, cursors in masters.by_location(follower.cursors)
+            for names in follower.groups(cursors)
         }
         # The reply is an event that does not exist yet, and so cannot be measured.
         rooms = (
@@ -87,9 +88,7 @@ class Waiter(AbstractContextManager["Waiter"]):
                 if db is not None:
                     self._idle[key].call("SELECT", db)
             waiting = self._blocked[key] = self._idle.pop(key)
-            streams = [queue.key(b"events") for queue in names]
-            cursors = [follower.cursors[queue] or "0-0" for queue in names]
-            waiting.send(("XREAD", "COUNT", 1, "BLOCK", BLOCK_MS, "STREAMS", *streams, *cursors))
+            waiting.send(xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
         return True
 
     def _select(self, follower: Follower | None, seconds: float) -> list[object]:

@@ -2,21 +2,31 @@
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.jobs.reader import BATCH
 
 SCHEMA = """
 CREATE TABLE jobs (queue, id, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE unplaced (id PRIMARY KEY, digest, rank, list) WITHOUT ROWID;
-CREATE TABLE parents (queue, id, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
+CREATE TABLE parents (queue, id, list, ahead, rank, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE names (queue, kind, name, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
 """
 """`rank` orders the jobs of lists, the next to run first. `unplaced` has the jobs of the current
 queue that were in no state when they were read, and `parents` those that are written last."""
 
 Ranked = Iterable[tuple[bytes, int]]
+
+
+class Listing(NamedTuple):
+    """Where a job is in a list, as in `JobLine`."""
+
+    state: str | None
+    ahead: str = ""
+    rank: int = 0
+    """0 if it is to follow the last job so far."""
 
 
 class Index:
@@ -80,10 +90,18 @@ class Index:
             )
             yield {job: (digest, state) for job, digest, state in rows}
 
-    def postpone(self, queue: Queue, job: bytes, state: str | None) -> None:
-        """Postpone writing a parent until its children are written. `state` is its list, if any."""
-        row = (self._numbers[queue], job, state)
-        self._database.execute("INSERT INTO parents VALUES (?, ?, ?)", row)
+    def postpone(
+        self, queue: Queue, job: bytes, state: str | None, ahead: str = "", rank: int = 0
+    ) -> None:
+        """Postpone writing a parent until its children are written; `Listing` has the rest."""
+        row = (self._numbers[queue], job, state, to_bytes(ahead), rank)
+        self._database.execute("INSERT INTO parents VALUES (?, ?, ?, ?, ?)", row)
+
+    def listing(self, queue: Queue, job: bytes) -> Listing:
+        """Return where in a list a postponed job was."""
+        query = "SELECT list, ahead, rank FROM parents WHERE queue = ? AND id = ?"
+        row = self._database.execute(query, (self._numbers[queue], job)).fetchone()
+        return Listing(row[0], to_text(row[1]), row[2]) if row else Listing(None)
 
     def parents(self, queue: Queue) -> Iterator[list[bytes]]:
         """Yield the postponed parents of a queue; the caller marks each batch as written."""
@@ -101,11 +119,10 @@ class Index:
 
     def mark_written(self, queue: Queue, job: bytes) -> str | None:
         """Mark a postponed or new job as written, and return the list that it was in, if any."""
-        row, where = (self._numbers[queue], job), "FROM parents WHERE queue = ? AND id = ?"
-        parent_row = self._database.execute(f"SELECT list {where}", row).fetchone()
-        self._database.execute(f"DELETE {where}", row)
+        state, row = self.listing(queue, job).state, (self._numbers[queue], job)
+        self._database.execute("DELETE FROM parents WHERE queue = ? AND id = ?", row)
         self.add(queue, [job])
-        return str(parent_row[0]) if parent_row and parent_row[0] else None
+        return state
 
     def add_names(self, queue: Queue, kind: str, names: Iterable[bytes]) -> None:
         """Record schedulers or key suffixes, each once."""

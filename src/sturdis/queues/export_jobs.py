@@ -21,7 +21,7 @@ from sturdis.jobs.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, t
 from sturdis.jobs.lists import ListWalk, without_markers
 from sturdis.jobs.reader import BATCH, ReadJob, read_jobs, skipping_large
 from sturdis.jobs.releases import BULL
-from sturdis.queues.export_index import Index, Ranked
+from sturdis.queues.export_index import Index, Listing, Ranked
 from sturdis.redis import budget
 from sturdis.redis.client import KEYS_A_STEP, Link, ask, steps
 
@@ -70,8 +70,8 @@ class JobExporter:
         self.majors, self._progress = majors, progress
         budget.of(link).purpose = "save"
         self._owners = layout.Owners(majors)
-        self._ahead: dict[Queue, str] = {}
-        """For each queue, the id of the last list job written: the next job's predecessor."""
+        self._last: dict[Queue, tuple[str, int]] = {}
+        """For each queue, the id and rank of the last job of its lists so far."""
 
     def common_fields(self, queue: Queue) -> dict[str, Any]:
         """Return the fields that every line about a queue has."""
@@ -198,11 +198,20 @@ class JobExporter:
     def _write_or_postpone(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
         ready = []
         for job, listed in jobs:
+            listing = self._line_up(queue, job, Listing(listed))
             if job.parts.get("dependencies") and listed != ORPHANED:
-                self.index.postpone(queue, job.id, listed)
+                self.index.postpone(queue, job.id, *listing)
             else:
-                ready.append((job, listed))
+                ready.append((job, listing))
         self._write(queue, ready)
+
+    def _line_up(self, queue: Queue, job: ReadJob, listing: Listing) -> Listing:
+        """Give a job that is in no sorted set the next place in the lists, unless it has one."""
+        if job.state or listing.rank or listing.state == ORPHANED:
+            return listing
+        ahead, rank = self._last.get(queue, ("", 0))
+        self._last[queue] = (to_text(job.id), rank + 1)
+        return Listing(listing.state, ahead, rank + 1)
 
     def write_after_children(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Write the jobs that are not in the file yet, reading each parent after its children.
@@ -231,7 +240,9 @@ class JobExporter:
                         for child_queue, child in children:
                             needed[child_queue][child] = None
                     else:
-                        ready.append((job, self.index.mark_written(queue, job.id)))
+                        listing = self.index.listing(queue, job.id)
+                        self.index.mark_written(queue, job.id)
+                        ready.append((job, self._line_up(queue, job, listing)))
                 self._write(queue, ready)
             for name in absent:
                 self.index.mark_written(queue, name)
@@ -254,21 +265,22 @@ class JobExporter:
             elif not self.index.is_written(*child):
                 yield child
 
-    def _write(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
+    def _write(self, queue: Queue, jobs: Sequence[tuple[ReadJob, Listing]]) -> None:
         """Write jobs, each paired with its list.
 
         A job with no known state is written as waiting.
         """
         common = self.common_fields(queue) | {"major": self.majors[queue]}
-        lines, ahead = [], self._ahead.get(queue, "")
-        for job, listed in jobs:
-            name, state, place = to_text(job.id), job.state or listed or "waiting", job.score
+        lines = []
+        for job, listing in jobs:
+            state = job.state or listing.state or "waiting"
+            line = JobLine(
+                state=state, id=to_text(job.id), fields=job.fields, place=job.score,
+                **common, **job.parts,
+            )  # fmt: skip
             if state in LISTS:
-                place, ahead = ahead, name
-            lines.append(
-                JobLine(state=state, id=name, fields=job.fields, place=place, **common, **job.parts)
-            )
-        self._ahead[queue] = ahead
+                line.place, line.rank = listing.ahead, listing.rank
+            lines.append(line)
         self.file.write(lines)
         for state, number in Counter([line.state for line in lines]).items():
             self.tally.jobs[queue, state] += number

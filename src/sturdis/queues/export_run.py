@@ -1,6 +1,6 @@
 """`queues export`: saves whole queues from all databases and masters, with read commands only."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -94,7 +94,7 @@ def write_queues(
 ) -> Tally:
     """Write queues, each given with its release; `progress` and errors as for `export`."""
     tally = tally or Tally()
-    for master, db, group in by_location(masters, majors):
+    for master, db, group in masters.by_location(majors):
         with queues.selected(master, db), spill(export_index.SCHEMA) as database:
             index = export_index.Index(database, group)
             exporter = JobExporter(
@@ -105,16 +105,6 @@ def write_queues(
             for queue in group:
                 write_references(exporter, queue)
     return tally
-
-
-def by_location(
-    masters: Masters, majors: Mapping[Queue, int]
-) -> Iterator[tuple[Link, int | None, dict[Queue, int]]]:
-    """Yield the queues that share a master and a database."""
-    groups: dict[tuple[Link, int | None], dict[Queue, int]] = {}
-    for queue, major in majors.items():
-        groups.setdefault((masters.link_of(queue), queue.db), {})[queue] = major
-    return ((link, db, group) for (link, db), group in groups.items())
 
 
 def write_jobs(exporter: JobExporter) -> None:

@@ -1,35 +1,17 @@
 """Reads from a queue's events stream what became of its jobs after an export."""
 
-import sqlite3
-
 from msgspec import Struct
 
-from sturdis.bullmq.events import MOVES, Event
+from sturdis.bullmq import changes
+from sturdis.bullmq.events import Event, order
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, Queue
 from sturdis.exports import live, retention
-from sturdis.exports.records import QueueState, event_order
+from sturdis.exports.records import QueueState
 from sturdis.jobs import rules
-from sturdis.jobs.export_format import ORPHANED, JobLine, to_bytes, to_text
+from sturdis.jobs.export_format import ORPHANED, JobLine
 from sturdis.local import clock
 from sturdis.redis import events as streams
 from sturdis.redis.client import Link
-
-SCHEMA = """
-CREATE TABLE events (
-    queue INTEGER, id BLOB, kind TEXT, detail BLOB, time_ms INTEGER, is_reused INTEGER DEFAULT 0,
-    PRIMARY KEY (queue, id)
-) WITHOUT ROWID;
-"""
-
-_NOTE = """
-INSERT INTO events VALUES (?1, ?2, ?3, ?4, ?5, 0) ON CONFLICT (queue, id)
-DO UPDATE SET kind = ?3, detail = ?4, time_ms = ?5
-WHERE NOT is_reused AND NOT (kind = 'completed' AND ?3 = 'removed')
-"""
-
-_NOTE_REUSE = """
-INSERT INTO events VALUES (?, ?, '', x'', 0, 1) ON CONFLICT (queue, id) DO UPDATE SET is_reused = 1
-"""
 
 
 class LastEvent(Struct, frozen=True):
@@ -84,27 +66,18 @@ class Events:
         link: The connection to the queue's master, with its database selected.
         queue: The queue on the live server.
         exported: Its state in the export.
-        database: An SQLite database with `SCHEMA`.
-        number: The queue's unique number in that database.
     """
 
-    def __init__(
-        self,
-        link: Link,
-        queue: Queue,
-        exported: QueueState,
-        database: sqlite3.Connection,
-        number: int,
-    ) -> None:
-        self._database, self._number = database, number
-        self._exported_up_to = event_order(exported.progress.last_event)
+    def __init__(self, link: Link, queue: Queue, exported: QueueState) -> None:
         now = live.progress(link, queue)
         self.was_deleted = retention.was_deleted(exported.progress, now)
         self._was_cleaned = False
+        folded = []
         # A new queue reuses ids, and only the `added` events tell its jobs from the exported ones.
         if now.last_event and (now.is_untrimmed or not self.was_deleted):
-            for event in streams.read(link, queue, exported.before.last_event, now.last_event):
-                self._note(event)
+            later = streams.read(link, queue, exported.before.last_event, now.last_event)
+            folded = changes.fold(map(self._note_clean, later))
+        self._last, self._reused = changes.of_older_jobs(folded, exported.progress.last_event)
         ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
         is_complete = streams.holds(link, queue, *ends)
@@ -114,16 +87,12 @@ class Events:
 
     def last(self, job: str) -> LastEvent:
         """Return the last event of an exported job."""
-        query = "SELECT kind, detail, time_ms, is_reused FROM events WHERE queue = ? AND id = ?"
-        row = self._database.execute(query, (self._number, to_bytes(job))).fetchone()
-        return LastEvent(row[0], to_text(row[1]), row[2], bool(row[3])) if row else LastEvent()
+        if change := self._last.get(job):
+            return LastEvent(
+                change.state, change.detail, order(change.event)[0], job in self._reused
+            )
+        return LastEvent(is_reused=job in self._reused)
 
-    def _note(self, event: Event) -> None:
-        kind, job = event.kind, event.job
-        self._was_cleaned |= kind == "cleaned" and event.fields.get(b"count") != b"0"
-        if job is None:
-            return
-        if kind == "added" and event_order(event.id) > self._exported_up_to:
-            self._database.execute(_NOTE_REUSE, (self._number, job))
-        elif kind in MOVES:
-            self._database.execute(_NOTE, (self._number, job, kind, event.detail, event.time_ms))
+    def _note_clean(self, event: Event) -> Event:
+        self._was_cleaned |= event.kind == "cleaned" and event.fields.get(b"count") != b"0"
+        return event

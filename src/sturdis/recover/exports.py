@@ -126,7 +126,7 @@ def find(
                 if is_needed or error.code != "archive.damaged":
                     raise
                 continue  # `verify` reports it, and the jobs of the other exports must return
-            with spill(SCHEMA + events.SCHEMA) as database:
+            with spill(SCHEMA) as database:
                 comparison = _Comparison(
                     masters, database, part, options, newer=newer, outcomes=outcomes
                 )
@@ -222,10 +222,10 @@ class _Comparison:
                 self._by_priority.add(queue_of(line))
 
     def _read_events(self) -> None:
-        for number, (name, exported) in enumerate(self._exported_queues.items()):
+        for name, exported in self._exported_queues.items():
             outcome = self._outcomes[name]
             with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
-                queue_events = Events(link, outcome.queue, exported, self._database, number)
+                queue_events = Events(link, outcome.queue, exported)
             self._events[name] = queue_events
             if name not in self._restored:
                 continue
@@ -248,7 +248,7 @@ class _Comparison:
                 (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
             if isinstance(score, bytes):
                 is_needed = float(score) == due
-            elif self._newer.has(line) or name not in self._restored:
+            elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
                 is_needed = False
             else:
                 is_needed = self._options.policy.removed or not outcome.has_all_events
@@ -271,7 +271,11 @@ class _Comparison:
             outcome.major = line.major
             pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
             return replace(line, major=outcome.pause_as or line.major)
-        return line
+        return None if self._is_undone(name) else line
+
+    def _is_undone(self, name: Queue) -> bool:
+        """Return whether a queue was restored before, so that what it lacks was removed since."""
+        return name in self._part.undone and not self._options.again
 
     def _job(self, name: Queue, offset: int, job: JobLine) -> JobLine | None:
         query = "SELECT verdict FROM verdicts WHERE at = ?"
@@ -283,7 +287,7 @@ class _Comparison:
         known, job = self._knowledge(name, job, verdict)
         if is_in_newer and not known.explained:
             known = rules.Knowledge("later")
-        elif name in self._part.undone and verdict == "back" and not self._options.again:
+        elif self._is_undone(name) and verdict == "back":
             known = rules.Knowledge("restored_before")  # a later accident erased the marks
         fate = rules.fate_of(known, self._options.policy)
         self._outcomes[name].count(job.id, fate)

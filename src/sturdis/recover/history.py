@@ -118,7 +118,10 @@ class History:
         self.lost_settings: dict[str, str] = {}
         self._keys: list[int] = []
         self.lost_keys: list[int] = []
-        """References to the exported metrics and expiring deduplication keys."""
+        """References to the exported metrics."""
+        self._deduplication: dict[bytes, tuple[bytes, bytes]] = {}
+        self.lost_deduplication: dict[bytes, tuple[bytes, bytes]] = {}
+        """The job and the expiry of each deduplication key; the expiry is -1 if it has none."""
         self._merges: dict[bytes, deque[bytes]] = {}
         """The ids in each `_MERGE` list, from its head to its tail."""
         self._unwritable: set[bytes] = set()
@@ -126,7 +129,8 @@ class History:
         """The ids of lost Bull jobs that collide with BullMQ's key names. Their data is unknown."""
         self.has_paused_list = False
         self._counter = self.last_id = self.major = 0
-        self._first = self._last = 0
+        self._first = self._last = self._loaded = 0
+        """The lowest and highest rank so far, and the highest before the last export."""
 
     @property
     def has_lost(self) -> bool:
@@ -137,7 +141,7 @@ class History:
         """Reset the state to an export's lines, each given with a reference. Keeps the losses."""
         known = self.jobs
         self.jobs, self._schedulers, self._settings, self._keys = {}, {}, {}, []
-        self._counter = 0
+        self._counter, self._loaded, self._deduplication = 0, self._last, {}
         for reference, line in lines:
             match line:
                 case JobLine():
@@ -145,7 +149,10 @@ class History:
                 case SchedulerLine():
                     self._schedule(to_bytes(line.id), to_bytes(line.next))
                     self._schedulers[to_bytes(line.id)].fields = dict(line.fields)
-                case KeyLine() if line.expires or not line.key.startswith("de:"):
+                case KeyLine() if line.key.startswith("de:"):
+                    owner = (to_bytes(line.values[0]), b"%d" % (line.expires or -1))
+                    self._deduplication[to_bytes(line.key)] = owner
+                case KeyLine():
                     self._keys.append(reference)
                 case QueueLine():
                     self._settings = {
@@ -173,6 +180,7 @@ class History:
                 Otherwise what it lacks may have been finished or removed in the gap.
         """
         jobs, schedulers, settings, keys = self.jobs, self._schedulers, self._settings, self._keys
+        deduplication = self._deduplication
         self.begin(lines())
         gone = [job for job in jobs.values() if not _is_same(job, self.jobs.get(job.id))]
         gone = [job for job in gone if job.id not in done]
@@ -197,6 +205,7 @@ class History:
         if went_back:
             self.lost_settings |= unset
             self.lost_keys += keys
+            self.lost_deduplication |= deduplication
         if gone:  # load again, to match the new losses with jobs that are back
             self.begin(lines())
         return fate == "lost" and bool(gone or ended or (went_back and unset))
@@ -227,6 +236,7 @@ class History:
         self.has_paused_list |= line.state == "paused"
         if line.state in LISTED:
             self._place(job, "active" if line.state == "active" else "waiting")
+            job.rank = self._loaded + line.rank
         elif line.state != ORPHANED:
             self._place(job, line.state, to_bytes(line.place))
         if known and _is_same(job, known) and job.state == known.state:
@@ -241,8 +251,22 @@ class History:
             else:
                 self._write(name, words)
         for _db, name, words in writes:  # a job's deduplication key is set before its hash
-            if name == b"SET" and words[1].startswith(b"de:") and (job := self.jobs.get(words[2])):
-                job.writes += ((name, b"de", words[1][3:], *words[3:]),)
+            if name in (b"SET", b"PEXPIREAT") and words[1].startswith(b"de:"):
+                self._write_deduplication(name, words)
+
+    def _write_deduplication(self, name: bytes, words: Words) -> None:
+        key, options = words[1], words[3:]
+        owner, expires = self._deduplication.get(key, (b"", b"-1"))
+        if name == b"PEXPIREAT":
+            expires = words[2]
+        elif b"PXAT" in options:
+            owner, expires = words[2], options[options.index(b"PXAT") + 1]
+        elif b"PX" not in options:  # before Redis 7 the stream does not say from when PX counts
+            owner, expires = words[2], expires if b"KEEPTTL" in options else b"-1"
+        self._deduplication[key] = (owner, expires)
+        self.lost_deduplication.pop(key, None)
+        if job := self.jobs.get(owner):
+            job.writes += ((b"SET", b"de", key[3:], expires),)
 
     def delete(
         self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
@@ -274,6 +298,8 @@ class History:
             self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
         if b"id" in keys:
             self._counter = 0
+        for key in keys & self._deduplication.keys():  # a job that comes back has its own
+            del self._deduplication[key]
         if fate != "lost":  # else a parent keeps waiting for its children, which come back
             self.write([write for write in writes if write[1] not in DELETES])
 
@@ -315,7 +341,8 @@ class History:
             self.lost_settings.pop("paused", None)
             self.lost_settings |= self._settings
             self.lost_keys += self._keys
-        self._settings, self._keys, self._was_paused = {}, [], False
+            self.lost_deduplication |= self._deduplication
+        self._settings, self._keys, self._was_paused, self._deduplication = {}, [], False, {}
 
     def _forget(self, suffix: bytes) -> None:
         self._unwritable.discard(suffix)
@@ -323,6 +350,9 @@ class History:
             return
         if suffix == b"meta-paused":
             self._settings.pop("paused", None)
+        elif key := self._deduplication.pop(suffix, None):
+            if job := self.jobs.get(key[0]):
+                job.writes += ((b"DEL", b"de"),)
         elif scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED)):
             scheduler.fields = {}
         else:

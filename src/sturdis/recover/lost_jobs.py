@@ -96,6 +96,10 @@ class LostJobs:
         for key in map(load, history.lost_keys):
             if isinstance(key, KeyLine):
                 yield replace(key, **common)
+        for name, (job, expires) in history.lost_deduplication.items():
+            if expires != b"-1":  # otherwise it returns with its job
+                content = {"key": to_text(name), "values": [to_text(job)], "expires": int(expires)}
+                yield KeyLine(kind="key", **(common | content))
         yield QueueLine(
             kind="queue",
             major=history.major,
@@ -147,9 +151,7 @@ def _with_writes(line: JobLine, job: Job) -> JobLine:
         parts[name.encode()] = dict(zip(pairs[::2], pairs[1::2], strict=True))
     for words in job.writes:
         if words[1] == b"de":
-            expiry = words[words.index(b"PXAT") + 1] if b"PXAT" in words[3:] else None
-            if expiry or not words[3:] or words[3:] == (b"NX",):
-                deduplication = [to_text(words[2]), to_text(expiry or b"-1")]
+            deduplication = [*map(to_text, words[2:])]
         elif words[1] == b"logs":
             logs = _update_list(logs, words)
         else:

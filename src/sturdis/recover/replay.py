@@ -4,7 +4,7 @@ A scratch server is a temporary one that has loaded the archive. A chain is a sn
 unbroken replication stream after it. An accident is a bulk deletion of jobs.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from sturdis.archive.layout import Segment
 from sturdis.archive.loss.deletions import Deletion, Detector, Event
-from sturdis.archive.stream_commands import Unit, units
-from sturdis.bullmq.events import ENDS
+from sturdis.archive.stream_commands import Unit, Write, units
+from sturdis.bullmq.changes import ended
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import UsageError
 from sturdis.exports import live, retention
@@ -36,6 +36,9 @@ Scratch = Callable[[AtOffset], AbstractContextManager[Link]]
 
 _REPLACING = (b"RESTORE", b"SWAPDB")
 """Commands whose effect on a queue cannot be read from the stream."""
+
+_OF_BULLMQ = ("clean", "drain", "obliterate")
+"""The accidents that also take the deleted jobs from their parents."""
 
 _FILE_UNIT = 1 << 48
 """A reference to an exported line is the number of its file times this, plus its offset."""
@@ -88,21 +91,34 @@ class Replay:
             if finds_more or (needs_export and (writes or deletions)):
                 self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
                 needs_export = False
-            for (db, base), queue_writes in writes.items():
-                if history := self._history(db, base):
-                    history.keeps_content = unit.offset <= last
-                    if deletion := deletions.get((db, base)):
-                        is_undone = _is_part(deletion, unit, accidents)
-                        history.delete(
-                            deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone
-                        )
-                    else:
-                        history.write(queue_writes)
+            self._apply(unit, writes, deletions, accidents, keeps_content=unit.offset <= last)
             for flush in (deletion for deletion in deletions.values() if not deletion.base):
                 for queue, history in self.histories.items():
                     if flush.db in (None, queue.db or 0):
                         is_undone = unit.offset in flushes
                         history.delete(flush.kind, (), unit.time_ms, is_undone=is_undone)
+
+    def _apply(
+        self,
+        unit: Unit,
+        writes: Mapping[tuple[int, bytes], Sequence[Write]],
+        deletions: Mapping[tuple[int | None, bytes], Deletion],
+        accidents: Sequence[Event],
+        *,
+        keeps_content: bool,
+    ) -> None:
+        """Apply a command or transaction to each queue that it writes to."""
+        undone = [place for place in deletions if _is_part(deletions[place], unit, accidents)]
+        # Parents in other queues keep waiting for their children, which come back.
+        spares_parents = any(deletions[place].kind in _OF_BULLMQ for place in undone)
+        for place, queue_writes in writes.items():
+            if history := self._history(*place):
+                history.keeps_content = keeps_content
+                if deletion := deletions.get(place):
+                    is_undone = place in undone
+                    history.delete(deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone)
+                elif not spares_parents:
+                    history.write(queue_writes)
 
     def cross(
         self, end: AtOffset, start: AtOffset | Link, time_ms: int, hit: Collection[Queue] = ()
@@ -259,18 +275,12 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
     return True if is_passed_over or retention.was_deleted(before, now) else None
 
 
-def _done_since(link: Link, queue: Queue, before: Progress) -> set[bytes]:
+def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:
     """Return the ids of the jobs that finished or were removed since `before`."""
-    last, done, added = before.last_event, set[bytes](), set[bytes]()
+    last = before.last_event
     with queues.selected(link, queue.db or 0):
         now = live.progress(link, queue)
         # Without all events since, a new job under a reused id would pass for the lost one.
         if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
-            return done
-        for event in events.read(link, queue, last, now.last_event):
-            kind, job = event.kind, event.job or b""
-            if kind == "added":
-                added.add(job)
-            elif kind in ENDS and job not in added:
-                done.add(job)
-    return done
+            return ()
+        return ended(events.read(link, queue, last, now.last_event))

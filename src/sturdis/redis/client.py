@@ -442,7 +442,13 @@ def ask(
     remaining = iter(commands)
     while sent := tuple(islice(remaining, AT_ONCE)):
         received = budget.call_all(connection, sent) if measure else connection.call_all(sent)
-        replies += map(checked, sent, received)
+        for command, reply in zip(sent, received, strict=True):
+            is_refused = isinstance(reply, ErrorReply) and reply.withheld
+            if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0
+                scores = (("ZSCORE", command[1], member) for member in command[2:])
+                replies.append(tuple(ask(connection, scores, measure=False)))
+            else:
+                replies.append(checked(command, reply))
     return replies
 
 

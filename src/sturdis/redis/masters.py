@@ -1,17 +1,22 @@
 """Connections to every master of a Redis Cluster; any other server is its own only master."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
+from typing import TypeVar
 
 from sturdis import slots
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
-from sturdis.redis.client import Link, RefusedError, info
+from sturdis.redis.client import Link, RefusedError, ask_each, info
 from sturdis.redis.cluster import ClusterLink
 from sturdis.redis.dragonfly import emulates_cluster
+from sturdis.redis.queues import selected
 from sturdis.redis.topology import address_of, find_masters
+from sturdis.replies import Command, Reply
+
+_T = TypeVar("_T")
 
 
 class Masters(AbstractContextManager["Masters"]):
@@ -101,6 +106,27 @@ class Masters(AbstractContextManager["Masters"]):
         for name, its_queues in self.split(queues).items():
             if its_queues and name in self.links:
                 yield name, self.links[name], its_queues
+
+    def by_location(
+        self, values: Mapping[Queue, _T]
+    ) -> Iterator[tuple[Link, int | None, dict[Queue, _T]]]:
+        """Yield the queues that share a master and a database. Raises as `link_of` does."""
+        groups: dict[tuple[Link, int | None], dict[Queue, _T]] = {}
+        for queue, value in values.items():
+            groups.setdefault((self.link_of(queue), queue.db), {})[queue] = value
+        return ((link, db, group) for (link, db), group in groups.items())
+
+    def ask(self, commands: Mapping[Queue, Sequence[Command]]) -> dict[Queue, list[Reply]]:
+        """Return the replies for each queue, in one pipeline for each master and database.
+
+        Raises:
+            RefusedError: A command was refused.
+        """
+        replies: dict[Queue, list[Reply]] = {}
+        for link, db, group in self.by_location(commands):
+            with selected(link, db):
+                replies.update(zip(group, ask_each(link, group.values()), strict=True))
+        return replies
 
     @contextmanager
     def using(self, name: str) -> Iterator[Link]:

@@ -13,8 +13,11 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis import address, commands, units
+from sturdis.bullmq.changes import ended
+from sturdis.bullmq.events import Event
 from sturdis.bullmq.layout import SCHEDULED
 from sturdis.bullmq.queues import Queue, named
+from sturdis.bullmq.text import to_text
 from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
@@ -191,20 +194,16 @@ def events_since(
 
     `entries` must begin at or before `since`, or else with the stream's oldest entry.
     """
-    has_entry, is_complete, was_cleaned = False, is_untrimmed, False
-    added: set[bytes] = set()
-    ran: set[bytes] = set()
+    has_entry, is_complete = False, is_untrimmed
+    later = []
     for entry, fields in entries:
         has_entry |= entry == since
         is_complete |= entry <= since
-        was_cleaned |= entry > since and fields.get(b"event") == b"cleaned"
-        if entry > since and (job := fields.get(b"jobId")):
-            event = fields.get(b"event")
-            if event == b"added":  # from here on, the id is that of another job
-                added.add(job)
-            elif event in (b"completed", b"failed", b"removed") and job not in added:
-                ran.add(job)
-    return Events(has_entry, is_complete, frozenset(ran if is_complete else ()), was_cleaned)
+        if entry > since:
+            kind = to_text(fields.get(b"event", b""))
+            later.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
+    was_cleaned = any(event.kind == "cleaned" for event in later)
+    return Events(has_entry, is_complete, ended(later if is_complete else ()), was_cleaned)
 
 
 class Comparison(Struct, kw_only=True):

@@ -4,16 +4,18 @@ It only decides when to take an early export, which then finds out what happened
 events and the key count is constant, a poll costs one command per master.
 """
 
+import re
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from sturdis.archive.loss.losses import MARKS
 from sturdis.bullmq import queues as bullmq
+from sturdis.bullmq.changes import Change
 from sturdis.bullmq.events import ENDS
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.exports.journal.segments import Change
+from sturdis.exports.live import may_evict_jobs
 from sturdis.facts import Unseen
 from sturdis.redis import queues
 from sturdis.redis.client import Link, RefusedError, ask, info
@@ -91,28 +93,43 @@ class Census:
         self._search_again: set[tuple[str, int]] = set()
         self._non_queues: set[Queue] = set()
         self._marks: dict[Queue, int] = {}
-        self._has_shrunk = False
+        self._writes: list[str] = []
+        self._evictions: int | None = None
+        self.has_shrunk = self.has_writes = self.has_evicted = False
+        """Whether more keys have gone than the events explain, whether anything was written, and
+        whether keys were evicted that may be jobs; each between the last two polls."""
 
     def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
         """Return whether keys without an expiry have come or gone since the last call."""
         before, keys = self._keys, {}
+        infos = []
         for name, link in masters.links.items():
-            keyspace = info(link, "keyspace")
             keys[name, link.db] = 0
-            if isinstance(keyspace, Unseen):
+            if isinstance(fields := info(link), Unseen):
                 before = None
                 continue
-            for db, line in keyspace.items():
-                if db[2:].isdecimal() and (int(db[2:]) == link.db or not link.is_of_db):
-                    fields = parts(line)
-                    keys[name, int(db[2:])] = number(fields, "keys") - number(fields, "expires")
+            infos.append(fields)
+            for db, line in fields.items():
+                if re.fullmatch(r"db\d+", db) and (int(db[2:]) == link.db or not link.is_of_db):
+                    sizes = parts(line)
+                    keys[name, int(db[2:])] = number(sizes, "keys") - number(sizes, "expires")
         self._keys = keys
-        self._has_shrunk = before is not None and sum(keys.values()) < self._fewest_keys(before)
+        self.has_shrunk = before is not None and sum(keys.values()) < self._fewest_keys(before)
+        self._note_counters(infos)
+        self.has_writes |= had_events or keys != before
         if had_events or keys != before:
             self._search_again.update(keys)
             for tally in self.tallies.values():
                 tally.is_stale = True
         return keys != before
+
+    def _note_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
+        writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]
+        evictions = sum(number(fields, "evicted_keys") for fields in infos)
+        self.has_writes = writes != self._writes
+        has_grown = self._evictions is not None and evictions > self._evictions
+        self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
+        self._writes, self._evictions = writes, evictions
 
     def _fewest_keys(self, before: Mapping[tuple[str, int], int]) -> int:
         """Estimate the lowest key count to expect, from the last poll and the events since."""
@@ -160,32 +177,30 @@ class Census:
 
     def count(self, masters: Masters) -> None:
         """Count the unfinished jobs of the queues that may have lost some."""
-        now = time.monotonic()
+        now, due = time.monotonic(), {}
         for queue, tally in self.tallies.items():
             is_due = tally.is_stale and now - tally.counted_at >= COUNT_SECONDS
-            if tally.counted is not None or not (is_due or self._has_shrunk):
+            if tally.counted is not None or not (is_due or self.has_shrunk):
                 continue
             states = list(_UNFINISHED)
             if tally.sizes is not None and not tally.has_events:
                 states = [state for state in states if tally.sizes.get(state.part)]
-            if not states:
-                continue
-            with queues.selected(link := masters.link_of(queue), queue.db):
-                sizes = ask(link, [(state.count, queue.key(state.part)) for state in states])
-            tally.sizes = {state.part: count(n) for state, n in zip(states, sizes, strict=True)}
+            if states:
+                due[queue] = {state.part: (state.count, queue.key(state.part)) for state in states}
+        commands = {queue: [*counts.values()] for queue, counts in due.items()}
+        for queue, sizes in masters.ask(commands).items():
+            tally = self.tallies[queue]
+            tally.sizes = dict(zip(due[queue], map(count, sizes), strict=True))
             tally.counted, tally.counted_at = sum(tally.sizes.values()), now
             tally.has_events = tally.is_stale = False
             tally.ended_since_count = 0
 
     def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:
         """Return whether a restore has written to one of these queues since the last call."""
-        has_grown = False
-        for queue in names:
-            with queues.selected(link := masters.link_of(queue), queue.db):
-                (size,) = map(count, ask(link, [("HLEN", queue.key(MARKS))]))
-            has_grown |= size > self._marks.get(queue, 0)
-            self._marks[queue] = size
-        return has_grown
+        replies = masters.ask({queue: [("HLEN", queue.key(MARKS))] for queue in names})
+        before = self._marks
+        self._marks = before | {queue: count(size) for queue, (size,) in replies.items()}
+        return any(self._marks[queue] > before.get(queue, 0) for queue in names)
 
     def forget_other_names(self) -> None:
         """Clear the cache of names that were not queues, so that they are checked again."""

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from threading import Condition, Event, Thread
 
 from msgspec import Struct
@@ -16,17 +17,19 @@ from msgspec import Struct
 from sturdis.archive import notices
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.bullmq.text import to_bytes
 from sturdis.errors import SturdisError
 from sturdis.exports.journal import capture, segments
+from sturdis.exports.journal.capture import Reading
 from sturdis.exports.journal.census import Census, Tally
-from sturdis.exports.journal.segments import Block, Change
+from sturdis.exports.journal.rereader import Rereader
+from sturdis.exports.journal.segments import Block
 from sturdis.exports.journal.uploader import SEGMENT_SECONDS, Uploader
 from sturdis.exports.live import run_ids
 from sturdis.exports.records import Record
 from sturdis.facts import Unseen
 from sturdis.jobs import discovery
 from sturdis.jobs.follow import Batch, Follower
-from sturdis.jobs.reader import to_fields
 from sturdis.jobs.releases import BULL
 from sturdis.jobs.waiting import Waiter
 from sturdis.local import clock
@@ -34,7 +37,7 @@ from sturdis.queues.export_run import major_of
 from sturdis.reach import failover
 from sturdis.reach.reached import Reached
 from sturdis.redis import events, queues
-from sturdis.redis.client import Link, RefusedError, ask, info
+from sturdis.redis.client import RefusedError, info
 from sturdis.redis.masters import Masters
 from sturdis.replies import ErrorReply, count
 
@@ -43,7 +46,7 @@ class Pace(Struct, frozen=True):
     """How often the recorder queries the server."""
 
     read_seconds: float
-    """The pause after a read that returned events. An accident can destroy the unread ones."""
+    """The interval between reads that return events. An accident can destroy the unread ones."""
     look_seconds: float
     """The interval between polls for changes that emit no event."""
 
@@ -94,6 +97,10 @@ class Recorder:
         self.refusal = ""
         """Why the server refuses to show some or all queues' events; empty if it does not."""
         self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
+        self._rereader = Rereader(self._block, self._store_block, self.export_wanted.set)
+        self._polled: dict[Queue, Block] = {}
+        """These are stored after the next read, which shows whether an accident came first."""
+        self._polled_cursors: dict[Queue, str] = {}
         self._thread = Thread(target=self._run, name="journal", daemon=True)
         self._changed, self._is_stopped = Condition(), False
         self._syncs_requested = self._syncs_answered = 0
@@ -149,6 +156,26 @@ class Recorder:
         is_stored = synced is not None and self._writer.flush(SYNC_SECONDS)
         return synced if is_stored else None
 
+    def published(self, since_ms: int) -> dict[Queue, set[bytes]]:
+        """Do as `sync`, and return the changed jobs of each Bull queue that has had no gap."""
+        followed = map(self._on_server, self.sync() or ())
+        jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
+        names = segments.stored_since(self._store, since_ms) if jobs else []
+        for segment in segments.read(self._store, names):
+            if segment.header is None:
+                return {}
+            for block in segment.blocks:
+                if block.gap:
+                    jobs.pop(self._on_server(block.name), None)
+                elif (changed := jobs.get(self._on_server(block.name))) is not None:
+                    changed.update(to_bytes(change.id) for change in block.changes)
+        return jobs
+
+    def note_jobs(self, export: Path, began_ms: int) -> None:
+        """Remember the relatives of the jobs in an export file."""
+        with export.open("rb") as lines:
+            self._rereader.relatives.load(lines, began_ms)
+
     def note_export(self, record: Record, held: Collection[Queue]) -> None:
         """Follow an export's queues too, and watch the `held` queues for restores."""
         self._exported = record
@@ -190,11 +217,15 @@ class Recorder:
             self.uploader.close()
         else:
             self._waiter.close()
+            self._rereader.relatives.close()
 
     @property
     def _writer(self) -> Uploader:
         assert self.uploader is not None  # noqa: S101  the thread starts after it
         return self.uploader
+
+    def _store_block(self, block: Block) -> None:
+        self._writer.add(block)
 
     @property
     def _left_out(self) -> dict[Queue, str]:
@@ -213,7 +244,7 @@ class Recorder:
         return Queue(queue.prefix, queue.name, db or None)
 
     def _run(self) -> None:
-        with self._follower, closing(self._waiter):
+        with self._follower, closing(self._waiter), self._rereader.relatives:
             while not self._is_stopped:
                 try:
                     with self._server.link() as link, Masters(link) as masters:
@@ -242,9 +273,11 @@ class Recorder:
             is_syncing = ticket > self._syncs_answered
             if is_syncing:
                 self._follower.verify()
-            if time.monotonic() - polled_at >= self.pace.look_seconds and not is_last:
+            is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
+            if is_poll_due and not is_last:
                 is_read_due |= self._poll(masters, had_events=had_events)
                 polled_at, had_events = time.monotonic(), False
+            began = time.monotonic()
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
             if is_syncing:
@@ -253,7 +286,7 @@ class Recorder:
             if is_last:
                 return
             if has_events:
-                self._pause(self.pace.read_seconds)
+                self._pause(began + self.pace.read_seconds - time.monotonic())
             else:
                 is_read_due = self._wait(masters, polled_at + self.pace.look_seconds)
             is_read_due |= has_events
@@ -301,13 +334,15 @@ class Recorder:
             began, cursors = time.monotonic(), dict(self._follower.cursors)
             batches = self._follower.read(masters)
             is_blind = time.monotonic() - self._current_at > BLIND_SECONDS
-            self._record_all(masters, batches, cursors, is_blind=is_blind)
+            self._record(masters, batches, cursors, is_blind=is_blind)
             has_events |= bool(batches)
             if not any(batch.has_more for batch in batches):
                 self._current_at = began
                 break
             if began > deadline:
                 return True
+        while self._polled:
+            self._store_block(self._polled.popitem()[1])
         self._note_recovery()
         shrunk = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
         if shrunk:
@@ -328,63 +363,45 @@ class Recorder:
             self.export_wanted.set()  # its record tells `status` that more can be lost
         self.refusal = next(iter(self._left_out.values()), "")
 
-    def _record_all(
+    def _record(
         self, masters: Masters, batches: list[Batch], cursors: dict[Queue, str], *, is_blind: bool
     ) -> None:
-        failure = None
+        """Record batches. If the server fails, keep the events without the jobs' data."""
+        readings: dict[Queue, Reading] = {}
         for batch in batches:
-            block = self._block(batch.queue)
-            block.after = block.cursor = cursors.get(batch.queue, "")
-            block.gap, block.cleaned = batch.gap, capture.cleaned(batch.events)
-            block.is_paused = capture.last_pause(batch.events)
+            block = self._block(batch.queue, cursors.get(batch.queue, ""))
+            block.cursor, block.gap = batch.cursor, batch.gap
             is_unread = batch.gap == "trimmed" or (
                 batch.gap == "unsubscribed" and not self._is_new_process
             )
             block.is_blind = bool(batch.gap) and (is_blind or is_unread)
-            try:
-                self._record(None if failure else masters, batch, block, is_blind=is_blind)
-            except (SturdisError, RefusedError) as error:
-                failure = error
-            if batch.gap or failure or any(event.is_cut for event in batch.events):
+            readings[batch.queue] = Reading(block, batch.events)
+            if batch.gap or any(event.is_cut for event in batch.events):
                 self.export_wanted.set()
-        if failure:
-            raise failure
-
-    def _record(
-        self, masters: Masters | None, batch: Batch, block: Block, *, is_blind: bool
-    ) -> None:
-        """Record a batch. If the server fails, keep the events without the new jobs' data."""
-        queue, is_bull = batch.queue, batch.queue not in self._follower.cursors
-        changes, stored = capture.fold(batch.events, is_bull=is_bull), 0
         try:
-            if masters is None:
-                return
-            with queues.selected(link := masters.link_of(queue), queue.db):
-                if is_bull:
-                    if self._has_counter_fallen(link, queue):
-                        block.gap, block.is_blind = "reset", block.is_blind or is_blind
-                        self.export_wanted.set()
-                    identified = capture.with_delayed_ids(link, queue, batch.events)
-                    changes = capture.fold(identified, is_bull=True)
-                for chunk in capture.with_contents(link, queue, changes, self.export_wanted.set):
-                    block.schedulers = capture.schedulers_of(link, queue, chunk)
-                    if stored + len(chunk) == len(changes):
-                        break
-                    block.changes, stored = chunk, stored + len(chunk)
-                    self._writer.add(block)
-                    _drop_contents(chunk)
-                    block = self._block(queue, block.after)
+            self._complete_bull(masters, readings, is_blind=is_blind)
+            self._rereader.read(masters, readings)
+        except (SturdisError, RefusedError):
+            self.export_wanted.set()
+            raise
         finally:
-            block.changes, block.cursor = changes[stored:], batch.cursor
-            self._writer.add(block)
-            tally = self._census.tallies.setdefault(queue, Tally())
-            tally.note(changes, has_new_ids=not is_bull)
+            for queue, reading in readings.items():
+                self._store_block(reading.block)
+                tally = self._census.tallies.setdefault(queue, Tally())
+                tally.note(reading.changes, has_new_ids=not reading.block.is_of_bull)
 
-    def _has_counter_fallen(self, link: Link, queue: Queue) -> bool:
-        """Return whether a Bull queue's id counter fell, as after a deletion or rollback."""
-        before = self._last_ids.get(queue, 0)
-        self._last_ids[queue] = count(ask(link, [("GET", queue.key("id"))])[0])
-        return self._last_ids[queue] < before
+    def _complete_bull(
+        self, masters: Masters, readings: dict[Queue, Reading], *, is_blind: bool
+    ) -> None:
+        """Add what Bull does not publish: the ids of delayed jobs, and that its counter fell."""
+        bulls = {queue: reading for queue, reading in readings.items() if reading.block.is_of_bull}
+        for queue, last_id in _last_ids(masters, bulls).items():
+            if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
+                bulls[queue].block.gap = "reset"
+                bulls[queue].block.is_blind |= is_blind
+                self.export_wanted.set()
+            self._last_ids[queue] = last_id
+        readings |= capture.with_delayed_ids(masters, bulls)
 
     def _block(self, queue: Queue, cursor: str = "") -> Block:
         db = self._in_store(queue).db or 0
@@ -406,23 +423,35 @@ class Recorder:
         for queue in self._follower.queues:
             census.tallies.setdefault(queue, Tally())
         census.count(masters)
+        if census.has_writes:
+            follower = self._follower
+            self._polled |= self._rereader.poll(masters, follower.queues, follower.cursors)
+        self._note_evictions()
+        self._follower.verify(None if census.has_shrunk else self._polled)
         if has_changed:
             self._follow_first_jobs(masters)
-            self._follower.verify()
             if census.was_restored(masters, self._suspect_queues):
                 self.restore_seen.set()
         if clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS:
             for queue in self._left_out.keys() - self._follower.cursors.keys():
                 self._note_unsubscribed(queue)
             self._writer.flush()
-        return has_changed or any(tally.counted is not None for tally in census.tallies.values())
+        is_counted = any(tally.counted is not None for tally in census.tallies.values())
+        return has_changed or is_counted or bool(self._polled)
+
+    def _note_evictions(self) -> None:
+        for queue in self._follower.queues if self._census.has_evicted else ():
+            block = self._polled.setdefault(queue, self._block(queue))
+            block.evicted_after = self._polled_cursors.get(queue, "")
+            self.export_wanted.set()
+        self._polled_cursors = dict(self._follower.cursors)
 
     def _follow_first_jobs(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
-        for queue in [queue for queue, last_id in self._last_ids.items() if not last_id]:
+        empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
+        for queue, last_id in _last_ids(masters, empty).items():
             with queues.selected(link := masters.link_of(queue), queue.db):
-                has_job = ask(link, [("EXISTS", queue.key("id"))]) == [1]
-                snapshots = queues.look(link, [queue]) if has_job else []
+                snapshots = queues.look(link, [queue]) if last_id else []
             for snapshot in snapshots:
                 self._last_ids[queue] = snapshot.counter
                 if not snapshot.is_of_bull:
@@ -438,6 +467,7 @@ class Recorder:
             tally = self._census.tallies.get(queue)
             if not cursor and queue not in exported and tally and not tally.has_events:
                 self._follower.forget(queue)
+                self._rereader.forget(queue)
                 del self._census.tallies[queue]
         self._census.forget_other_names()
 
@@ -450,25 +480,24 @@ class Recorder:
             if is_new:
                 self.export_wanted.set()
             return
-        with queues.selected(link := masters.link_of(queue), queue.db):
-            if not is_new:
-                self._follower.follow(queue, events.last_id(link, queue))
-                return
+        if is_new:
+            self._follower.follow(queue)
             block = self._block(queue)
             block.major = major_of(snapshot)
-            block.settings = to_fields(ask(link, [("HGETALL", queue.key("meta"))])[0])
-        self._writer.add(block)
-        self._follower.follow(queue)
+            self._store_block(block)
+            return
+        with queues.selected(link := masters.link_of(queue), queue.db):
+            self._follower.follow(queue, events.last_id(link, queue))
 
     def _note_unsubscribed(self, queue: Queue) -> None:
         block = self._block(queue)
         block.gap, block.is_blind = "unsubscribed", True
-        self._writer.add(block)
+        self._store_block(block)
 
 
-def _drop_contents(changes: Sequence[Change]) -> None:
-    for change in changes:
-        change.fields = change.parts = None
+def _last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
+    replies = masters.ask({queue: [("GET", queue.key("id"))] for queue in names})
+    return {queue: count(last_id) for queue, (last_id,) in replies.items()}
 
 
 def _is_permanent(error: RefusedError) -> bool:

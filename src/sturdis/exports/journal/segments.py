@@ -17,9 +17,11 @@ from sturdis.archive import layout
 from sturdis.archive.segments import AT_ONCE, SnapshotUpload, decompress
 from sturdis.archive.stores import key_periods
 from sturdis.archive.stores.store import Store
+from sturdis.bullmq.changes import Change
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError
 from sturdis.exports.records import parse_time
+from sturdis.jobs.releases import BULL
 from sturdis.local import clock
 
 VERSION = formats.FIRST
@@ -53,21 +55,16 @@ class Scheduler(Struct):
     fields: dict[str, str]
 
 
-class Change(Struct, omit_defaults=True, gc=False):
-    """The net effect of consecutive events on one job."""
+class Child(Struct, omit_defaults=True):
+    """What a parent says about one of its children. Both are named by their keys."""
 
-    id: str
-    event: str
-    """The id of the last event."""
-    state: str
-    """The kind of the last event: one of `events.MOVES`."""
-    added: str = ""
-    """The id of the event that added the job, if included. In Bull it may be a retry."""
-    detail: str = ""
-    fields: dict[str, str] | None = None
-    """The job's hash; None if it was not read or was already deleted."""
-    parts: dict[str, list[str]] | None = None
-    """The job's extra keys, such as its logs, by their field names in an export."""
+    parent: str
+    key: str
+    parent_fields: dict[str, str]
+    """The parent's `timestamp`, and the fields that a child's end can set."""
+    is_awaited: bool = False
+    outcomes: dict[str, str] = {}
+    """The child's value in each of the parent's `layout.ENDED_CHILDREN` that lists it."""
 
 
 class Block(Struct, omit_defaults=True, gc=False):
@@ -88,11 +85,22 @@ class Block(Struct, omit_defaults=True, gc=False):
     cleaned: int = 0
     """Jobs that `Queue.clean` has removed; its event does not say which."""
     changes: Sequence[Change] = ()
-    schedulers: Sequence[Scheduler] = ()
+    front: Sequence[str] = ()
+    """The waiting jobs that are next, in order, up to the last that is among `changes`."""
+    children: list[Child] = []
+    keys: dict[str, tuple[str, int | None]] = {}
+    """For some deduplication ids, the job that has it, or an empty id, and when that expires."""
+    schedulers: list[Scheduler] = []
+    unscheduled: list[str] = []
+    """Schedulers that were removed."""
+    superseded: list[str] = []
+    """Jobs that their schedulers have replaced, which leaves no event."""
+    evicted_after: str | None = None
+    """Set if the server has evicted keys, and may have taken jobs, after this event."""
     major: int | None = None
     """The BullMQ major version, as in an export. Set in every block of a Bull queue."""
     settings: dict[str, str] | None = None
-    """The queue's `meta` hash. Set with `major` in the first block of an unexported queue."""
+    """The queue's `meta` hash, if it has changed."""
     is_paused: bool | None = None
     """Whether the events leave the queue paused; None if none paused or resumed it."""
 
@@ -100,6 +108,11 @@ class Block(Struct, omit_defaults=True, gc=False):
     def name(self) -> Queue:
         """The queue's name as in an export file, where database 0 is None."""
         return Queue(self.prefix, self.queue, self.db or None)
+
+    @property
+    def is_of_bull(self) -> bool:
+        """Whether the queue is Bull's."""
+        return self.major == BULL
 
 
 class Segment(Struct, frozen=True):

@@ -244,6 +244,4 @@ def _has_caught_up(book: Book, server: Paired, states: Mapping[Queue, QueueState
 
 
 def _lacks_bull_jobs(book: Book) -> bool:
-    absent = f"is_early AND presence = '' AND state NOT IN {books.OVER} LIMIT 1"
-    bulls = (account for account in book.accounts.values() if account.is_bull)
-    return any(book.select(account, "1", absent).fetchone() for account in bulls)
+    return any(book.has_absent(account) for account in book.accounts.values() if account.is_bull)

@@ -9,16 +9,20 @@ export. A gap is a stretch of missed events. Marks are a restore's notes of the 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, replace
 
+from sturdis import formats
 from sturdis.archive.loss.losses import saved_id, scheduler_of
+from sturdis.bullmq.changes import Change
 from sturdis.bullmq.events import ENDS, order
-from sturdis.bullmq.layout import next_job_ids
-from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, PAUSE_FIELD, Queue
+from sturdis.bullmq.layout import ENDED_CHILDREN, next_job_ids
+from sturdis.bullmq.queues import FINISHED, PAUSE_FIELD, Queue
 from sturdis.bullmq.text import to_bytes, to_text
-from sturdis.exports.journal.segments import Block, Change, Segment
+from sturdis.exports.journal.segments import Block, Child, Segment
+from sturdis.exports.ledger import unread
 from sturdis.exports.ledger.verdicts import Gap
 from sturdis.exports.records import QueueState, Record
 from sturdis.jobs import export_format, rules
@@ -27,22 +31,24 @@ from sturdis.jobs.export_format import (
     WHOLE,
     WHOLE_FORMAT,
     JobLine,
+    KeyLine,
     QueueLine,
     QueuePart,
     SchedulerLine,
 )
 from sturdis.jobs.releases import BULL
-from sturdis.jobs.restore_file import PRIORITY_UNIT, priority_of, queue_of
+from sturdis.jobs.restore_file import queue_of
 
 SCHEMA = """
 CREATE TABLE jobs (
     serial INTEGER PRIMARY KEY, queue, id, timestamp, line, scheduler, is_parent,
     state, detail DEFAULT '', event DEFAULT '', step DEFAULT 0, is_exported DEFAULT 0,
     is_early DEFAULT 1, is_removed DEFAULT 0, is_displaced DEFAULT 0, presence DEFAULT '',
-    mark DEFAULT '', is_stray DEFAULT 0
+    mark DEFAULT '', is_stray DEFAULT 0, place, rank
 );
 CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
+CREATE TABLE children (db, parent, child, content, PRIMARY KEY (db, parent, child));
 CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 """
 """The columns of `jobs` that need explaining:
@@ -52,6 +58,10 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `is_displaced`: another job has taken its id.
 - `mark`: what a restore did with it, "restored" or "replaced".
 - `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
+- `place`: as in `Change`.
+- `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
+
+`children` has what parents have said of single children since they were last read whole.
 """
 
 SUPERSEDED = "superseded"
@@ -64,8 +74,6 @@ _CURRENT = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
 WHERE queue = ? AND id = ? AND NOT is_displaced
 """
-
-_FIRST_WITH_PRIORITIZED = 4
 
 
 class NotUnchangedError(Exception):
@@ -108,6 +116,11 @@ class Account:
     adopted: set[int] = field(default_factory=set)
     """The `export_ms` of earlier losses whose restored jobs were added to the book."""
     present_schedulers: set[bytes] = field(default_factory=set)
+    unscheduled: set[str] = field(default_factory=set)
+    has_evictions: bool = False
+    """Whether the server has evicted any keys since the export."""
+    evicted_after: str | None = None
+    """The last event before keys were first seen to be evicted."""
 
     @property
     def is_bull(self) -> bool:
@@ -118,11 +131,15 @@ class Account:
         """Apply a block's BullMQ version, queue settings and pause state."""
         if block.major is not None:
             self.major = block.major
-        if block.settings is not None:
-            self.settings, self.is_paused = block.settings, "paused" in block.settings
-        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
-        # keep the pause state from before it
+        # Keep the settings from before it.
         had_accident = any(gap.took_jobs for gap in self.gaps)
+        if block.settings is not None and not (had_accident and self.settings):
+            if not self.settings:  # later, events tell it sooner
+                self.is_paused = "paused" in block.settings
+            self.settings = block.settings
+        if self.evicted_after is None:
+            self.evicted_after = block.evicted_after
+        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
         if block.is_paused is not None and is_newer and not had_accident:
             self.is_paused = block.is_paused
 
@@ -183,18 +200,19 @@ class Book:
                 job = to_bytes(line.id)
                 self._run(
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
-                    " event, is_exported) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                    " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
                         account.number, job, to_bytes(line.fields["timestamp"]), content,
                         scheduler_of(job) or None, bool(line.dependencies), line.state,
-                        account.cursor, is_exported,
+                        account.cursor, is_exported, line.rank,
                     ),
                 )  # fmt: skip
                 continue
             if isinstance(line, QueueLine):
                 account.major, account.last_id = line.major, line.last_id
                 account.settings, account.is_paused = line.settings, line.is_paused
-            else:
+            # A deduplication key without an expiry returns with its job.
+            elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
                 self._put_other(account, line, content)
 
     def _put_other(self, account: Account, line: QueuePart, content: bytes = b"") -> None:
@@ -217,7 +235,7 @@ class Book:
         self.lag_ms = 0
         for block in (block for block in segment.blocks if self._covers(block.name)):
             self.apply(block, is_early=is_early)
-            if block.changes and block.major == BULL:
+            if block.changes and block.is_of_bull:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
 
     def note_gap(self, account: Account, kind: str, time_ms: int, *, is_blind: bool = True) -> None:
@@ -243,9 +261,37 @@ class Book:
         for change in block.changes:
             self._change(account, change, is_early=is_early)
         account.late_ms = _late_ms(block, self.base.journal_ms) or account.late_ms
+        self._apply_reads(account, block)
+
+    def _apply_reads(self, account: Account, block: Block) -> None:
+        """Apply what was read besides the jobs."""
+        common = self._line_fields(account)
+        self.step += len(block.front)
+        for rank, job in enumerate(block.front, start=-self.step):
+            self.update(account, "rank = ?", "id = ? AND NOT is_displaced", rank, to_bytes(job))
+        for child in block.children:
+            row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
+            self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
+        for name, (owner, expires) in block.keys.items():
+            query = "DELETE FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
+            self._run(query, (account.number, to_bytes(f"de:{name}")))
+            if expires:
+                key = KeyLine(
+                    kind="key", key=f"de:{name}", values=[owner], expires=expires, **common
+                )
+                self._put_other(account, key)
         for scheduler in block.schedulers:
-            values = self._line_fields(account) | asdict(scheduler)
-            self._put_other(account, SchedulerLine(kind="scheduler", **values))
+            account.unscheduled.discard(scheduler.id)
+            self._put_other(account, SchedulerLine(kind="scheduler", **common, **asdict(scheduler)))
+        account.unscheduled.update(block.unscheduled)
+        for job in block.superseded:
+            self._supersede(account, "id = ? AND NOT is_removed", to_bytes(job))
+
+    def _supersede(self, account: Account, condition: str, *values: object) -> None:
+        condition += f" AND state NOT IN {OVER} AND step > ?"
+        self.update(
+            account, "state = ?", condition, SUPERSEDED, *values, self._last_accident(account)
+        )
 
     def _line_fields(self, account: Account) -> dict[str, Any]:
         name = account.name
@@ -267,6 +313,7 @@ class Book:
                 self._move(account, owner.serial, change, owner.timestamp)
                 return
             self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
+            self._supersede(account, "serial = ? AND scheduler IS NOT NULL", owner.serial)
         if self._may_be_restored(account, change):
             self._insert(account, change, is_early=is_early)
             self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
@@ -317,53 +364,48 @@ class Book:
 
     def _insert(self, account: Account, change: Change, *, is_early: bool) -> None:
         job = to_bytes(change.id)
-        if scheduler := scheduler_of(job) if change.added else b"":
-            self._run(
-                "UPDATE jobs SET state = ? WHERE queue = ? AND scheduler = ? AND state = 'delayed'"
-                " AND step > ?",
-                (SUPERSEDED, account.number, scheduler, self._last_accident(account)),
-            )
-        is_removed = change.state == "removed"
-        self._run(
-            "INSERT INTO jobs (queue, id, timestamp, line, is_parent, scheduler, state, detail,"
-            " event, step, is_early, is_removed) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            (
-                account.number, job, *self._content(account, change), scheduler or None,
-                "waiting" if is_removed else change.state, to_bytes(change.detail), change.event,
-                self.step, is_early, is_removed,
-            ),
-        )  # fmt: skip
+        scheduler = scheduler_of(job) if change.added else b""
+        if scheduler and change.place is None and change.state in ("waiting", "delayed"):
+            # It was not read, so nothing says which job it has replaced.
+            self._supersede(account, "scheduler = ? AND state = 'delayed'", scheduler)
+        columns = "queue, id, scheduler, state, step, is_early"
+        query = f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?)"  # noqa: S608
+        row = (account.number, job, scheduler or None, "waiting", self.step, is_early)
+        self._move(account, self._run(query, row).lastrowid or 0, change, None)
 
     @staticmethod
     def _last_accident(account: Account) -> int:
         return max((gap.step for gap in account.gaps if gap.took_jobs), default=-1)
-
-    def _content(self, account: Account, change: Change) -> tuple[bytes | None, bytes | None, bool]:
-        """Return a job's timestamp, export line, and whether it waits for children."""
-        if not change.fields:
-            return None, None, False
-        parts: dict[str, Any] = change.parts or {}
-        line = JobLine(
-            state="waiting", id=change.id, fields=change.fields, place="", major=account.major,
-            **self._line_fields(account), **parts,
-        )  # fmt: skip
-        timestamp = to_bytes(change.fields["timestamp"])
-        return timestamp, export_format.encode(line), bool(line.dependencies)
 
     def _move(self, account: Account, serial: int, change: Change, timestamp: bytes | None) -> None:
         if change.state == "removed":
             query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
             self._run(query, (change.event, serial))
             return
+        fields, parts = change.fields or {}, change.parts or {}
+        # A read that came after an accident may have found another job under this id.
+        is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
+        place = change.place if is_read else None
         self._run(
-            "UPDATE jobs SET state = ?, detail = ?, event = ?, step = ?, is_removed = 0"
-            " WHERE serial = ?",
-            (change.state, to_bytes(change.detail), change.event, self.step, serial),
+            "UPDATE jobs SET state = ?, detail = ?, event = ?, step = ?, is_removed = 0, place = ?,"
+            " rank = NULL WHERE serial = ?",
+            (change.state, to_bytes(change.detail), change.event, self.step, place, serial),
         )
-        is_same = change.fields and timestamp in (None, to_bytes(change.fields["timestamp"]))
-        if is_same and (timestamp is None or change.parts):
-            query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
-            self._run(query, (*self._content(account, change), serial))
+        if not is_read:
+            return
+        content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
+        line = JobLine(
+            state="waiting", place="", major=account.major, **self._line_fields(account), **content
+        )
+        query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
+        values = (
+            to_bytes(fields["timestamp"]),
+            export_format.encode(line),
+            bool(line.dependencies),
+        )
+        self._run(query, (*values, serial))
+        query = "DELETE FROM children WHERE db = ? AND parent = ?"
+        self._run(query, (account.name.db or 0, account.name.key(to_bytes(change.id))))
 
     def see(
         self, account: Account, job: bytes, timestamp: bytes, *, is_placed: bool = True
@@ -403,24 +445,24 @@ class Book:
         condition = "is_exported AND step AND state = 'completed' AND presence = ''"
         return int(self.select(account, "count(*)", condition).fetchone()[0])
 
-    def has_unsaved(self, account: Account) -> bool:
-        """Return whether an unfinished job was lost before its data could be read."""
+    def has_absent(self, account: Account, condition: str = "1") -> bool:
+        """Return whether an unfinished job is missing that meets a condition in SQL."""
         is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
-        return bool(self.select(account, "1", f"{is_gone} AND line IS NULL LIMIT 1").fetchone())
+        return bool(self.select(account, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
     def other_lines(self, account: Account, *, is_removal: bool) -> Iterator[QueuePart]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
         A scheduler whose next job was removed counts as removed too, and needs `is_removal`.
         """
+        is_removed = "id = ? AND is_removed AND NOT is_displaced"
         query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
         for (content,) in self._run(query, (account.number,)).fetchall():
             line = export_format.decode(content, "the export")
             if isinstance(line, SchedulerLine) and not is_removal:
                 ids = next_job_ids(to_bytes(line.id), int(float(line.next)))
-                if any(
-                    self.select(account, "1", "id = ? AND is_removed", job).fetchone()
-                    for job in ids
+                if line.id in account.unscheduled or any(
+                    self.select(account, "1", is_removed, job).fetchone() for job in ids
                 ):
                     continue
             if isinstance(line, QueuePart):
@@ -436,24 +478,81 @@ class Book:
             last_id=account.last_id, **self._line_fields(account),
         )  # fmt: skip
 
+    def keep_schedulers_going(self, account: Account) -> None:
+        """Bring back the last job of schedulers that an accident took before they were read again.
+
+        Such a scheduler is saved with the time of that job, and only it makes the scheduler go on.
+        """
+        condition = f"""
+            id = ? AND state IN {("completed", SUPERSEDED)} AND presence = '' AND mark = ''
+            AND NOT is_displaced AND step < ? AND serial < (
+                SELECT max(serial) FROM jobs AS next
+                WHERE next.queue = jobs.queue AND next.scheduler = jobs.scheduler
+            )
+        """  # noqa: S608
+        changes = "state = 'delayed', place = NULL, detail = ?"
+        for line in self.other_lines(account, is_removal=False):
+            if isinstance(line, SchedulerLine):
+                due, accident = int(float(line.next)), self._last_accident(account)
+                for job in next_job_ids(to_bytes(line.id), due):
+                    self.update(account, changes, condition, b"%d" % due, job, accident)
+
     def job(self, account: Account, serial: int) -> JobLine | None:
         """Return a job in its last known state; None if its data was never read."""
-        columns = "line, state, detail, event, step"
-        content, state, detail, event, step = self.select(
+        columns = "line, state, detail, event, step, place"
+        content, state, detail, event, step, place = self.select(
             account, columns, "serial = ?", serial
         ).fetchone()
         job = content and export_format.decode(content, "the journal")
         if not isinstance(job, JobLine):
             return None
-        if step:
-            job = moved(job, state, to_text(detail), order(event)[0], step)
+        if place is not None:
+            job = replace(job, state=state, place=place)
+        elif step:
+            job = unread.moved(job, state, to_text(detail), order(event)[0], step)
+        job = self._with_expiry(account, self._with_children(account, job))
         return rules.with_results(job, dict(self._results(account, job)))
 
+    def _with_children(self, account: Account, parent: JobLine) -> JobLine:
+        """Return a job with what it has said of single children since it was read."""
+        query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
+        rows = self._run(query, (account.name.db or 0, account.name.key(to_bytes(parent.id))))
+        if not (children := [formats.decode(content, Child) for (content,) in rows]):
+            return parent
+        fields, awaited = dict(parent.fields), dict.fromkeys(parent.dependencies, "")
+        ended: dict[str, dict[str, str]] = {}
+        for part in ENDED_CHILDREN:
+            words = getattr(parent, part)
+            ended[part] = dict(zip(words[::2], words[1::2], strict=True))
+        for child in children:
+            if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
+                continue
+            fields |= child.parent_fields
+            for listed in (awaited, *ended.values()):
+                listed.pop(child.key, None)
+            if child.is_awaited:
+                awaited[child.key] = ""
+            for part, value in child.outcomes.items():
+                ended[part][child.key] = value
+        flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
+        return replace(parent, fields=fields, dependencies=[*awaited], **flat)
+
+    def _with_expiry(self, account: Account, job: JobLine) -> JobLine:
+        """Return a job with the expiry of its deduplication key, which duplicates can extend."""
+        if not job.deduplication:
+            return job
+        name, _expires, *next_job = job.deduplication
+        query = "SELECT line FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
+        for (content,) in self._run(query, (account.number, to_bytes(f"de:{name}"))).fetchall():
+            key = export_format.decode(content, "the journal")
+            if isinstance(key, KeyLine) and key.values[0] == job.id:
+                return replace(job, deduplication=[name, str(key.expires), *next_job])
+        return job
+
     def _results(self, account: Account, parent: JobLine) -> Iterator[tuple[str, str]]:
-        """Yield the awaited children that have completed, with their return values."""
+        """Yield the awaited children that completed unread, with their return values."""
         if not parent.dependencies:
             return
-        has_completed = "id = ? AND state = 'completed' AND step"
         for child_account in self.accounts.values():
             if child_account.name.db != account.name.db:
                 continue
@@ -461,9 +560,10 @@ class Book:
             for child in parent.dependencies:
                 if child.startswith(base):
                     job = to_bytes(child.removeprefix(base))
-                    rows = self.select(child_account, "detail", has_completed, job)
-                    for (value,) in rows.fetchall():
-                        yield child, to_text(value)
+                    columns = "state = 'completed' AND step, detail"
+                    rows = self.select(child_account, columns, "id = ?", job).fetchall()
+                    if rows and all(has_completed for has_completed, _value in rows):
+                        yield child, to_text(rows[-1][1])
 
 
 def _late_ms(block: Block, window_ms: int) -> int:
@@ -487,22 +587,3 @@ def _is_new_job(account: Account, change: Change, owner: _IdOwner) -> bool:
     if owner.is_exported and account.exported:  # it may have been added while the export ran
         last = max(last, account.exported.progress.last_event, key=order)
     return order(change.added) > order(last)
-
-
-def moved(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> JobLine:
-    """Return a copy of a job in a new state. `counter` orders jobs of equal priority."""
-    fields = dict(job.fields)
-    fields.pop("finishedOn", None)
-    job, priority = replace(job, fields=fields), priority_of(job)
-    if state == "failed":
-        return rules.as_failed(job, detail, time_ms)
-    if state == "delayed" and detail.isdecimal():
-        return replace(job, state=state, place=str(int(detail) * DELAY_UNIT))
-    if state == "waiting-children":
-        return replace(job, state=state, place=str(time_ms))
-    if state == "active":
-        return replace(job, state=state, place="")
-    if priority and (job.major or _FIRST_WITH_PRIORITIZED) >= _FIRST_WITH_PRIORITIZED:
-        score = priority * PRIORITY_UNIT + counter % PRIORITY_UNIT
-        return replace(job, state="prioritized", place=str(score))
-    return replace(job, state="waiting", place="")

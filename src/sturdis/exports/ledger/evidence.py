@@ -15,7 +15,7 @@ from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.bullmq.text import to_bytes
 from sturdis.exports import live, retention
-from sturdis.exports.journal import capture
+from sturdis.exports.journal.capture import Reading
 from sturdis.exports.journal.segments import Block
 from sturdis.exports.ledger.book import OVER, Account, Book
 from sturdis.exports.records import Progress
@@ -55,9 +55,8 @@ def catch_up(book: Book, account: Account, link: Link, queue: Queue, now: Progre
     while page := [*islice(remaining, events.PAGE)]:
         first = first or page[0].id
         block = Block(account.name.prefix, account.name.name, account.name.db or 0, 0)
-        block.cursor, block.cleaned = page[-1].id, capture.cleaned(page)
-        block.changes, block.is_paused = capture.fold(page), capture.last_pause(page)
-        book.apply(block)
+        block.cursor = page[-1].id
+        book.apply(Reading(block, page).block)
     if first and not events.holds(link, queue, first):  # it was trimmed while it was read
         book.note_gap(account, "trimmed", clock.now_ms())
     account.cursor = max(account.cursor, now.last_event, key=order)
@@ -87,6 +86,8 @@ def note_counters(book: Book, account: Account, now: Progress | None, *, is_foll
                 gap._replace(kind=kind) if gap.took_jobs else gap for gap in account.gaps
             ]
         return
+    if account.has_evictions and account.cursor and not account.gaps:
+        return  # its events go on, so only the counter can be gone
     exported = account.exported and account.exported.progress
     is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
     reused = book.select(account, "1", f"is_displaced AND {_OPEN} AND {is_generated} LIMIT 1")
@@ -128,7 +129,9 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> None:
             finished += _see_hashes(book, account, link, queue, [row[:2] for row in page])
     _apply_new_events(book, account, link, queue)
     (present,) = book.select(account, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
-    if present - finished > (unfinished(state.counts) if state else 0):
+    # A drain that meets a scheduler's job cuts it from the list, and leaves a deleted id instead.
+    may_hide_one = any(account.present_schedulers) and book.has_absent(account)
+    if may_hide_one or present - finished > (unfinished(state.counts) if state else 0):
         _find_orphans(book, account, link, queue)
     _see_schedulers(account, link, queue)
 
@@ -188,6 +191,27 @@ def _see_schedulers(account: Account, link: Link, queue: Queue) -> None:
     """Record the schedulers that exist: a restarted application adds them again by itself."""
     for members in reader.scan_members(link, queue.key(b"repeat")) if account.gaps else ():
         account.present_schedulers.update(b"repeat:" + member for member in members)
+
+
+def see_evicted(book: Book, account: Account, link: Link, queue: Queue) -> tuple[int, list[int]]:
+    """Mark the jobs that workers have run without their data as waiting.
+
+    Starting an evicted job creates its hash anew, without a timestamp. Return how many of the
+    queue's jobs are missing, and the serials of those that ended later and have left no hash.
+    """
+    has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
+    condition = f"{has_run} AND line IS NOT NULL AND presence = '' AND mark = '' AND NOT is_removed"
+    rows = book.select(account, "serial, id, event", f"{condition} AND NOT is_displaced").fetchall()
+    hashes = ask(link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows])
+    traceless = []
+    for (serial, _job, event), values in zip(rows, hashes, strict=True):
+        match values:
+            case (None, bytes()):
+                book.update(account, "state = 'waiting'", "serial = ?", serial)
+            case (None, None) if order(event) > order(account.evicted_after or ""):
+                traceless.append(serial)
+    (missing,) = book.select(account, "count(*)", f"{_OPEN} AND presence = ''").fetchone()
+    return missing, traceless
 
 
 def see_marks(book: Book, account: Account, link: Link, queue: Queue) -> None:

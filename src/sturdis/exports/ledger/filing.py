@@ -16,7 +16,7 @@ from sturdis.archive.layout import shown_time
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_text
-from sturdis.exports import storage
+from sturdis.exports import live, storage
 from sturdis.exports.ledger import evidence, sorting, verdicts
 from sturdis.exports.ledger.book import Account, Book
 from sturdis.exports.ledger.sorting import Context, Share
@@ -33,6 +33,8 @@ from sturdis.exports.records import (
 )
 from sturdis.jobs import export_format
 from sturdis.jobs.export_format import LISTED, End, Header, QueuePart, Source
+
+_IN_LINE = "ORDER BY state = 'active' DESC, rank IS NULL, rank, step, serial"
 
 
 class Findings(Struct, frozen=True):
@@ -85,13 +87,18 @@ def conclude(
     The jobs that the server still has must be marked in the book first. `accidents.until_export`
     describes the arguments.
     """
+    evictions = later.counters.evictions_since(book.base.counters) or 0
     for name, account in book.changed.items():
+        account.has_evictions = evictions > 0
         with server.select(name) as (link, queue):
             evidence.see_marks(book, account, link, queue)
         now = later.queues.get(name)
         evidence.note_counters(
             book, account, now.progress if now else None, is_followed=name in followed
         )
+        book.keep_schedulers_going(account)
+    if evictions:
+        _find_evicted(book, server, evictions)
     by_kind: dict[Kind, dict[Queue, Share]] = defaultdict(dict)
     for name, account in book.changed.items():
         for kind, share in sorting.shares(book, account, _context(book, account, later)).items():
@@ -116,6 +123,22 @@ def conclude(
     return Findings(accidents, losses, [*_missed(book, later)], adopted, hit)
 
 
+def _find_evicted(book: Book, server: Paired, evictions: int) -> None:
+    """Mark the jobs that ran without their data, and doubt those that may have."""
+    traceless = {}
+    for name, account in book.changed.items():
+        with server.select(name) as (link, queue):
+            missing, traceless[name] = evidence.see_evicted(book, account, link, queue)
+        evictions -= missing
+    if evictions > 0 and any(map(live.may_evict_jobs, live.infos(server.masters, "memory"))):
+        doubted = "state = 'waiting', presence = 'traceless'"
+        for name, serials in traceless.items():
+            for serial in serials:
+                book.update(
+                    book.accounts[name], doubted, "serial = ? AND state != 'active'", serial
+                )
+
+
 def _context(book: Book, account: Account, later: Later) -> Context:
     def location(name: Queue) -> tuple[int | None, str]:
         state = later.queues.get(name) or book.accounts[name].exported
@@ -138,8 +161,7 @@ def _context(book: Book, account: Account, later: Later) -> Context:
         ),
     )
     now = later.queues.get(account.name)
-    has_evictions = bool(after.evictions_since(before))
-    return Context(later.end_ms, reset, has_evictions, now.progress if now else None)
+    return Context(later.end_ms, reset, now.progress if now else None)
 
 
 def _store(
@@ -190,22 +212,20 @@ def _lines(
 ) -> Iterator[QueuePart]:
     """Yield the lines of an accident in the order of an export, and add its queues to `states`."""
     counts: dict[Queue, Counter[str]] = {name: Counter() for name in shares}
+    places = {name: _places(book, book.accounts[name], share) for name, share in shares.items()}
     # Children come before their parents, as in an export; a flow is added from its root.
     orders = (
-        "NOT is_parent ORDER BY state = 'active' DESC, step, serial",
+        f"NOT is_parent {_IN_LINE}",
         "is_parent ORDER BY is_exported, CASE WHEN is_exported THEN serial ELSE -serial END",
     )
     for condition in orders:
         for name, share in shares.items():
-            account, ahead = book.accounts[name], ""
-            rows = book.select(account, "serial, id, state, presence", condition)
-            for serial, job_id, state, presence in rows if share.doubts else ():
-                if serial not in share.doubts:
-                    is_in_line = presence == "present" and state in ("waiting", "paused")
-                    ahead = to_text(job_id) if is_in_line else ahead
-                elif job := book.job(account, serial):
+            account = book.accounts[name]
+            for (serial,) in book.select(account, "serial", condition) if share.doubts else ():
+                if serial in share.doubts and (job := book.job(account, serial)):
                     if job.state in LISTED:
-                        job, ahead = replace(job, place=ahead), job.id
+                        rank, ahead = places[name].get(serial, (0, ""))
+                        job = replace(job, place=ahead, rank=rank)
                     counts[name][job.state] += 1
                     yield replace(job, doubt=share.doubts[serial] or job.doubt)
     for name in shares:
@@ -214,6 +234,19 @@ def _lines(
         progress, master = (now.progress, now.master) if now else (Progress(), "")
         place = (name.prefix, name.name, name.db or 0, master)
         states.append(QueueState(*place, dict(counts[name]), progress, progress))
+
+
+def _places(book: Book, account: Account, share: Share) -> dict[int, tuple[int, str]]:
+    """Return the rank of each lost job of a list, and the id of the job ahead, by its serial."""
+    places, ahead = {}, ""
+    columns = "serial, id, presence = 'present' AND state != 'active'"
+    rows = book.select(account, columns, f"state IN {LISTED} {_IN_LINE}") if share.doubts else ()
+    for rank, (serial, job_id, is_in_line) in enumerate(rows, start=1):
+        if serial in share.doubts:
+            places[serial] = (rank, ahead)
+        if serial in share.doubts or is_in_line:
+            ahead = to_text(job_id)
+    return places
 
 
 def _loss(record: Record, shares: Mapping[Queue, Share]) -> Loss | None:
@@ -238,7 +271,7 @@ def _missed(book: Book, later: Later) -> Iterator[MissedEvents]:
     for name, account in book.accounts.items() if book.base.is_journaled else ():
         if blind := [gap for gap in account.gaps if gap.is_blind]:
             yield MissedEvents(since_ms, blind[-1].time_ms, blind[0].kind, name)
-        elif account.late_ms and book.has_unsaved(account):
+        elif account.late_ms and book.has_absent(account, "line IS NULL"):
             yield MissedEvents(since_ms, account.late_ms, "unsaved", name)
     for name, account in book.accounts.items():
         if rollbacks := [gap for gap in account.gaps if gap.kind == "rollback"]:

@@ -26,7 +26,6 @@ class Context(NamedTuple):
     now_ms: int
     reset: Kind
     """The kind of accident to report if this queue was deleted."""
-    has_evictions: bool
     progress: Progress | None
     """The queue's current counters; None if it no longer exists."""
 
@@ -85,7 +84,9 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
         )
         absence = Absence(row.step, is_due, row.presence == "unplaced", row.is_removed)
         cause, may_have_run = verdicts.judge(absence, account.gaps)
-        if row.mark and cause == "unseen":  # somebody has taken it for lost, and restored it
+        if row.presence == "traceless":
+            cause = "traceless"
+        elif row.mark and cause == "unseen":  # somebody has taken it for lost, and restored it
             cause = "silent"
         share = by_cause[cause]
         if accident := verdicts.accident_after(row.step, account.gaps):
@@ -129,7 +130,9 @@ def _add_unfinished(
 ) -> None:
     took_queue = cause in ("reset", "rollback")
     has_successor = row.scheduler in account.present_schedulers
-    if row.scheduler and has_successor and not took_queue and cause != "unplaced":
+    # A scheduler's job can be replaced without an event, which only the journal then records.
+    is_followed = cause == "silent" and not (account.gaps or account.is_bull)
+    if row.scheduler and has_successor and not (took_queue or is_followed or cause == "unplaced"):
         return
     is_reused = row.is_displaced and not row.scheduler and not has_generated_id(job)
     if cause == "removed":
@@ -138,8 +141,9 @@ def _add_unfinished(
         share.doubts[row.serial] = "reused"
     else:
         share.doubts[row.serial] = "may_have_run" if may_have_run else ""
-        # A scheduler's job can be replaced without an event, so its absence alone is no loss.
-        if cause != "unseen" and not (row.scheduler and (has_successor or not took_queue)):
+        # So its absence alone is no loss.
+        is_lost = not has_successor if took_queue else account.has_evictions
+        if cause != "unseen" and (is_lost or not row.scheduler):
             share.lost += 1
             share.parents += job.state == "waiting-children"
             is_back = row.presence == "present" or row.mark == "replaced"
@@ -158,7 +162,7 @@ def _by_kind(
 ) -> Mapping[Kind, Share]:
     kinds: dict[Cause, Kind] = {
         "reset": context.reset, "rollback": "rollback", "unplaced": "del", "cleaned": "clean",
-        "removed": "remove", "unseen": "", "silent": "",
+        "removed": "remove", "unseen": "", "silent": "", "traceless": "",
     }  # fmt: skip
     silent, unseen = by_cause.get("silent", Share()), by_cause.get("unseen", Share())
     vanished = Counter(unseen.doubts.values())["may_have_run"]
@@ -175,7 +179,7 @@ def _by_kind(
             hides_removals=account.is_bull or any(gap.is_blind for gap in account.gaps),
             cleaned=account.cleaned and account.cleaned + silent.parents,
             finished_gone=finished_gone,
-            has_evictions=context.has_evictions,
+            has_evictions=account.has_evictions,
             outnumber_events=outnumber_events,
         )
         kinds["silent"] = verdicts.explain(silence)

@@ -15,7 +15,9 @@ LOSSES: tuple[Kind, ...] = (
 )  # fmt: skip
 """The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
 
-Cause = Literal["reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen"]
+Cause = Literal[
+    "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless"
+]  # fmt: skip
 """How one job disappeared:
 
 - `reset`, `rollback`: the queue was deleted or rolled back, with its event stream.
@@ -24,6 +26,7 @@ Cause = Literal["reset", "rollback", "unplaced", "silent", "cleaned", "removed",
 - `cleaned`: possibly by `Queue.clean`, whose event names no jobs.
 - `removed`: with a `removed` event.
 - `unseen`: during a gap in the events.
+- `traceless`: it has run while keys were evicted, and no hash shows whether it had its data.
 """
 
 MIN_DRAINED = 10

@@ -1,6 +1,5 @@
 """The queue on the server that saved jobs go to, and the scripts that write to it."""
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Literal
@@ -22,6 +21,7 @@ from sturdis.jobs.export_format import (
 )
 from sturdis.jobs.reader import DEDUPLICATION, MORE
 from sturdis.jobs.restore_file import priority_of, queue_of
+from sturdis.local import clock
 from sturdis.redis import queues
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, count, text, texts
@@ -208,7 +208,7 @@ class Destination(Struct, frozen=True):
         return [*entry.identity(), to_bytes(name), to_bytes(ends)]
 
     def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
-        return texts(self.run("restore", action, _now_ms(), int(self.again), *arguments))
+        return texts(self.run("restore", action, clock.now_ms(), int(self.again), *arguments))
 
     def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
         """Raise the queue's counters, and add its missing settings.
@@ -249,7 +249,7 @@ class Destination(Struct, frozen=True):
         """Add the keys that the queue lacks, unless they have expired; return how many."""
         arguments: list[str | bytes | int] = []
         for line in lines:
-            ttl_ms = -1 if line.expires is None else max(0, line.expires - _now_ms())
+            ttl_ms = -1 if line.expires is None else max(0, line.expires - clock.now_ms())
             suffix = to_bytes(line.key)
             if ttl_ms:
                 arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
@@ -275,7 +275,3 @@ class Destination(Struct, frozen=True):
 
 def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
     return [*map(to_bytes, chain.from_iterable(pairs))]
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -4,7 +4,7 @@ A script that fails halfway deletes jobs without recording it. Earlier releases 
 file that those jobs were unchanged.
 """
 
-from sturdis.bullmq.events import MOVES
+from sturdis.bullmq.changes import fold
 from sturdis.jobs import history
 from sturdis.jobs.export_format import SCORED, JobLine, to_bytes
 from sturdis.jobs.restore.destination import Destination, Entry
@@ -12,15 +12,12 @@ from sturdis.redis import events, queues
 from sturdis.redis.client import ask
 
 _STATES = {
-    b"waiting": ("waiting", "paused", "prioritized"),
-    b"delayed": ("delayed",),
-    b"failed": ("failed",),
-    b"completed": ("completed",),
-    b"active": (),
-    b"removed": (),
-    b"waiting-children": (),
+    "waiting": ("waiting", "paused", "prioritized"),
+    "delayed": ("delayed",),
+    "failed": ("failed",),
+    "completed": ("completed",),
 }
-"""The events that move a job, with the states that it is in afterwards and can be removed from."""
+"""The events after which a job can be removed, with the states that it is in then."""
 
 
 class Witness:
@@ -29,11 +26,8 @@ class Witness:
     def __init__(self, to: Destination) -> None:
         self._to = to
         with queues.selected(to.link, to.queue.db):
-            self._last_events = {
-                event.job: event.kind.encode()
-                for event in events.read(to.link, to.queue)
-                if event.kind in MOVES
-            }
+            changes = fold(events.read(to.link, to.queue), details=False)
+        self._last_events = {change.id: change.state for change in changes}
 
     def was_deleted(self, job: JobLine) -> bool | None:
         """Return whether a job was deleted in its saved state; None if there is no evidence."""
@@ -47,5 +41,5 @@ class Witness:
         if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
         # Streams are trimmed at their beginning, so a job that has any event has its last one.
-        last = self._last_events.get(name)
-        return None if last is None else job.state in _STATES[last]
+        last = self._last_events.get(job.id)
+        return None if last is None else job.state in _STATES.get(last, ())

@@ -185,7 +185,7 @@ def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
 
 def link_children(survey: Survey) -> list[str]:
     """Make live parents wait for their restored children. Return the parents that cannot."""
-    returning = survey.offsets("is_parent AND verdict = 'back'")
+    returning = survey.offsets("(is_parent OR state = 'failed') AND verdict = 'back'")
     parents = {key_of(survey.entry(offset).line) for offset in returning}
     gone: dict[str, None] = {}
     for number, (queue, destination) in enumerate(survey.targets.items()):
@@ -211,7 +211,7 @@ def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[Fail
     for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
         job = survey.entry(offset).line
         parent = job.fields["parentKey"]
-        if job.state == "failed" and job.reason in LOST and parent not in gone:
+        if "finishedOn" not in job.fields and job.reason in LOST and parent not in gone:
             children.append(FailedChild(survey.targets[queue_of(job)].queue, job.id, parent))
     return children
 

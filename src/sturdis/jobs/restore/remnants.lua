@@ -46,7 +46,9 @@ function actions.link()
     return "done"  -- it has the outcome of an earlier run
   end
   local is_another = id:find("^%d+$") and added and (tonumber(live[1]) or 0) > added
-  if not live[1] or live[2] or is_another or not hold_back(prefix, id, live[1]) then return "gone" end
+  if not live[1] or is_another then return "gone" end
+  if call("ZSCORE", prefix .. "failed", id) then write("SADD", dependencies, child) end  -- for its retry
+  if live[2] or not hold_back(prefix, id, live[1]) then return "gone" end
   write("SADD", dependencies, child)
   if saved ~= child and call("HGET", saved, "parentKey") ~= parent then write("SREM", dependencies, saved) end
   return "done"

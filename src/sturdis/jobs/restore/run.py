@@ -129,8 +129,11 @@ class _Run:
         unfinished = f"{RETURNING} AND NOT {_FINISHED}"
         result.parents_gone_on = plan.link_children(survey)
         result.failed_children = plan.failed_children(survey, result.parents_gone_on)
-        self._write(f"{unfinished} AND is_parent ORDER BY offset DESC")  # children are saved first
-        self._write_lists(f"{unfinished} AND NOT is_parent AND {_LISTED}")
+        # Children are saved first. A waiting parent enters its list with the other jobs.
+        for destination, batch in self._batches(f"{unfinished} AND is_parent AND {_LISTED}"):
+            destination.write("stage", batch)
+        self._write(f"{unfinished} AND is_parent AND NOT {_LISTED} ORDER BY offset DESC")
+        self._write_lists(f"{unfinished} AND {_LISTED}")
         self._write(
             f"{unfinished} AND NOT is_parent AND NOT {_LISTED} ORDER BY queue, state DESC, score"
         )

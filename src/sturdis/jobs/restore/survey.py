@@ -3,6 +3,7 @@
 The verdicts are kept in a table on disk, from which the plan is counted and the restore is written.
 """
 
+import re
 import sqlite3
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -47,6 +48,8 @@ Verdict = Literal[
 - `kept`: it was saved, but not removed.
 - `uncertain`: the file says `kept`, but it is gone for an unknown reason.
 """
+
+_ON_FAILURE = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
 RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
 
@@ -213,7 +216,9 @@ class Survey:
             verdict = verdict if verdict in ("staged", "unscored") else "before"
         # After `remove`, the children of a waiting parent are still there.
         is_parent = bool(job.dependencies) and (job.reason == WHOLE or job.state not in LISTED)
-        is_child = "parentKey" in job.fields and "finishedOn" not in job.fields
+        # A parent keeps waiting for a failed child, unless an option of the child says otherwise.
+        is_blocking = job.state == "failed" and not _ON_FAILURE.search(job.fields.get("parent", ""))
+        is_child = "parentKey" in job.fields and (is_blocking or "finishedOn" not in job.fields)
         score = float(job.place) if job.state in SCORED else None
         return (
             offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
