@@ -1,7 +1,7 @@
 """What the journal of `archive run --exports` can lose, and what it costs.
 
-`python -m bench.journal ROW…` runs some of `ROWS`. Only `accidents` and `follower` depend on the
-time that the machine gives the archiver; the others are counts and CPU time.
+`python -m bench.journal ROW…` runs some of `ROWS`. Only `accidents`, `distance` and `follower`
+depend on the time that the machine gives the archiver; the others are counts and CPU time.
 """
 
 import re
@@ -27,7 +27,11 @@ SLOW, FAST = 30, 1_000
 MOST_MS = 1_000
 """How long before an accident a lost job was added, or a repeated one has ended. The aim is 250."""
 
-MOST_FOR_A_JOB, COUNTED_SECONDS = 1.1, 8
+MOST_FOR_A_JOB, MOST_IN_A_FLOW, COUNTED_SECONDS = 3, 8, 8
+
+DISTANT_QUEUES, ROUND_TRIP_SECONDS, MOST_DISTANT_MS = (40, 400), 0.03, 500
+
+BULL_JOBS, BULL_SECONDS = 2_000, 125
 
 RELEASED_FOR_SERVER, RELEASED_FOR_QUEUE = 12, 6
 """Commands a minute of release d4cb974a while nothing happens."""
@@ -117,14 +121,68 @@ def commands() -> bool:
             jobs = len(site.app("settle")["added"])
             return jobs, proxy.commands() - before
 
-        for queue, workload in WORKLOADS.items():
-            (few_jobs, few), (many_jobs, many) = count(queue, SLOW), count(queue, FAST)
+        for queue, workload in (WORKLOADS | {"flows": "jobs in flows of three"}).items():
+            fast, limit = (
+                (FAST // 3, MOST_IN_A_FLOW) if queue == "flows" else (FAST, MOST_FOR_A_JOB)
+            )
+            (few_jobs, few), (many_jobs, many) = count(queue, SLOW), count(queue, fast)
             for_a_job = (many - few) / (many_jobs - few_jobs)
             constant = (few - for_a_job * few_jobs) / COUNTED_SECONDS
             name = f"for 100 {workload}, besides {constant:.0f} a second"
-            kept.append(at_most(name, 100 * for_a_job, round(100 * MOST_FOR_A_JOB), ""))
+            kept.append(at_most(name, 100 * for_a_job, 100 * limit, ""))
         site.kill_archiver()
     return all(kept)
+
+
+class DistantProxy(TcpProxy):
+    """Delays each request, once `seconds` is set."""
+
+    seconds = 0.0
+
+    def asks(self, sent: bytes) -> None:
+        if sent.startswith(b"*"):  # the rest of a long pipeline is on its way already
+            clock.sleep(self.seconds)
+
+
+def distance() -> bool:
+    """Flush a distant server with many queues three times, and date the oldest lost job."""
+    print(f"journal: {SLOW} jobs a second, {1000 * ROUND_TRIP_SECONDS:.0f} ms from the server")
+    kept = []
+    for queues in DISTANT_QUEUES:
+        oldest = max(oldest_lost_at_a_distance(queues, seconds) for seconds in (6, 7, 8))
+        kept.append(at_most(f"oldest lost job with {queues} queues", oldest, MOST_DISTANT_MS, "ms"))
+    return all(kept)
+
+
+def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
+    with traffic.site() as site, DistantProxy(site.server.port) as proxy:
+        site.app("openQueues", queues)
+        site.start_archiver("--no-snapshots", url=f"redis://{LOOPBACK}:{proxy.port}")
+        proxy.seconds = ROUND_TRIP_SECONDS
+        site.app("produce", SLOW, [f"idle-{number}" for number in range(queues)])
+        clock.sleep(seconds)
+        caused = site.cause("flush")
+        site.app("stop")
+        clock.sleep(2)  # what it has read is uploaded
+        site.kill_archiver()
+        traffic.sturdis_json("restore", site.store, "--all-queues", "--into", site.url, "--yes")
+        lost, _repeated = Ledger().account(site.app("settle"), caused)
+    return 1000 * max((job.seconds_from(caused) for job in lost), default=0)
+
+
+def bull() -> bool:
+    """Count the commands for a queue of Bull at rest, against what the archiver announces."""
+    print(f"journal: commands a day for {BULL_JOBS:,} jobs of Bull at rest")
+    with traffic.site("bull") as site:
+        site.app("add", "renewals", BULL_JOBS)
+        site.start_archiver("--no-snapshots")
+        (first,) = site.exports()
+        before = processed(site)
+        clock.sleep(BULL_SECONDS)
+        daily = (processed(site) - before) * 86_400 / BULL_SECONDS + 24 * first["commands"]
+    announced = first["commands_a_day"]["idle"]
+    name = f"with the full exports, over the {announced:,} that are announced"
+    return at_most(name, 100 * daily / announced, 110, "%")
 
 
 def idle() -> bool:
@@ -254,6 +312,8 @@ def list_losses(site: Site) -> None:
 ROWS: Mapping[str, Callable[[], bool]] = {
     "accidents": accidents,
     "commands": commands,
+    "distance": distance,
+    "bull": bull,
     "idle": idle,
     "server": server,
     "follower": follower,

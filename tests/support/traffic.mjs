@@ -28,8 +28,23 @@ function open(queueName) {
 const queues = {};
 const queueOf = (queueName) => (queues[queueName] ??= open(queueName));
 
+let flows;
+
+// A parent in `mails` with two children in `reminders`.
+async function addFlow() {
+  const node = (queueName, children) => {
+    const entry = { uuid: randomUUID(), queue: queueName, sent: Date.now() };
+    ledger.added.push(entry);
+    const opts = { removeOnComplete: true, delay: DELAYS[queueName] };
+    return { name: 'job', queueName, data: { uuid: entry.uuid }, opts, children };
+  };
+  flows ??= new library.FlowProducer({ connection });
+  await flows.add(node('mails', [node('reminders'), node('reminders')]));
+}
+
 async function add(queueName, count) {
-  const opts = { removeOnComplete: true, delay: DELAYS[queueName] };
+  if (queueName === 'flows') return addFlow();
+  const opts = { removeOnComplete: true, delay: DELAYS[queueName] ?? DELAYS.renewals };
   const entries = Array.from({ length: count }, () => ({ uuid: randomUUID(), queue: queueName, sent: Date.now() }));
   ledger.added.push(...entries);
   const jobs = entries.map(({ uuid }) => ({ name: 'job', data: { uuid }, opts }));
