@@ -16,9 +16,8 @@ from sturdis.archive.stores.store import unavailable
 from sturdis.exports import records, storage
 from sturdis.exports.journal import segments
 from sturdis.exports.run import Exported, Lost, Missed
-from sturdis.local import binaries, clock
+from sturdis.local import clock
 from tests.support import dragonfly
-from tests.support.clusters import clustered, owner
 from tests.support.journals import Journaled, node_application
 from tests.support.keys import Key
 from tests.support.running import error_code, sturdis, type_line
@@ -146,19 +145,6 @@ def test_follows_worker_only_queue_from_its_first_job(server, site, app):
         server.call("FLUSHALL")
         site.restore("--all-queues")
     assert server.call("ZRANGE", "bull:mails:prioritized", 0, -1) == (b"1",)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("app", ["bull", "bullmq"], indirect=True)
-@pytest.mark.parametrize(("before", "after"), [("pause", "resume"), ("resume", "pause")])
-def test_restores_the_last_pause_state(server, site, app, before, after):
-    app(add(1, LATER) + f"await queue('mails').{before}();")
-    with site.running():
-        app(f"await queue('mails').{after}();" + add(1, LATER))
-        site.await_change("2")
-    server.call("FLUSHALL")
-    site.restore("--all-queues")
-    assert app("return queue('mails').isPaused()") == (after == "pause")
 
 
 @pytest.mark.slow
@@ -394,29 +380,6 @@ def test_a_user_without_xread_still_gets_exports(server, site, app):
     with site.running():
         assert "cannot be followed" in site.next(Missed).what
         assert not site.newest().is_journaled
-
-
-@pytest.mark.slow
-def test_a_redis_cluster_is_followed(tmp_path):
-    names = [f"{{{letter}}}" for letter in "abcd"]
-    with clustered(tmp_path, binaries.find_embedded()) as servers:
-        site = Journaled(servers[0].port, tmp_path / "store")
-        homes = {name: owner(servers, name) for name in names}
-        with (
-            node_application(servers[0].port) as first,
-            node_application(servers[1].port) as second,
-        ):
-            apps = {name: first if homes[name] is servers[0] else second for name in names}
-            for name in names:
-                apps[name](add(1, LATER, name))
-            with site.running():
-                for name in names:
-                    apps[name](add(1, f"{{ jobId: 'of {name}' }}", name))
-                    site.await_change(f"of {name}")
-                for server in servers:
-                    server.call("FLUSHALL")
-                assert site.losses() == [("flush", 8)]
-                assert site.restore("--all-queues")["jobs"] == 8
 
 
 @pytest.mark.slow

@@ -145,8 +145,8 @@ class TcpProxy(socketserver.ThreadingTCPServer):
     def asks(self, _sent: bytes) -> None:
         """See what a client sends, before the server does."""
 
-    def answers(self, _sent: bytes) -> None:
-        """See what the server sends, before the client does."""
+    def answers(self, _sent: bytes) -> bytes | None:
+        """See what the server sends, before the client does; return other bytes to change it."""
 
     def __enter__(self) -> Self:
         self._serving.start()
@@ -174,10 +174,11 @@ class _Forwarder(socketserver.BaseRequestHandler):
         return LOOPBACK, self.server.target
 
 
-def _copy(source: socket.socket, sink: socket.socket, seen: Callable[[bytes], None]) -> None:
+def _copy(
+    source: socket.socket, sink: socket.socket, seen: Callable[[bytes], bytes | None]
+) -> None:
     with contextlib.suppress(OSError):
         while data := source.recv(65536):
-            seen(data)
-            sink.sendall(data)
+            sink.sendall(seen(data) or data)
     with contextlib.suppress(OSError):
         sink.shutdown(socket.SHUT_WR)

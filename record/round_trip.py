@@ -1,0 +1,43 @@
+"""`python -m record.round_trip BACKUP FIRST_SEED COUNT`: many generated programs, and their undo.
+
+It exits 1 if a program does not come back as it was, and prints the first in its shortest form.
+"""
+
+import argparse
+import sys
+
+from tests.support import round_trip
+from tests.support.round_trip import Program, Trial
+
+AT_ONCE = 50
+
+
+def main() -> int:
+    """Run the programs that the command line names."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("backup", choices=round_trip.SITES)
+    parser.add_argument("first_seed", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--accident", default="flush")
+    parser.add_argument("--package", default="bullmq")
+    parser.add_argument("--twist", default="")
+    parser.add_argument("--server")
+    options = parser.parse_args()
+    trial = Trial(options.backup, options.accident, options.package, options.twist, options.server)
+    seeds = range(options.first_seed, options.first_seed + options.count)
+    failures, jobs = [], 0
+    for start in range(0, len(seeds), AT_ONCE):
+        failed, compared = round_trip.run(trial, [*map(Program, seeds[start : start + AT_ONCE])])
+        failures += failed
+        jobs += compared
+    right = len(seeds) - len(failures)
+    lines = [f"{trial}: {right} of {len(seeds)} programs came back as they were ({jobs:,} jobs)"]
+    if failures:
+        lines.append(f"failed seeds: {[failure.program.seed for failure in failures]}")
+        lines.append(str(round_trip.shortest(trial, failures[0])))
+    sys.stdout.write("\n".join(lines) + "\n")
+    return bool(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

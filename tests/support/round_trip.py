@@ -1,0 +1,340 @@
+"""Generated programs run under a backup, meet an accident, and are compared after its undo."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from pathlib import Path
+
+from sturdis.archive.notices import Followed
+from sturdis.archive.stores.opening import open_store
+from sturdis.exports import taking
+from sturdis.exports.changes import Baseline
+from sturdis.exports.journal.recorder import USUAL, Recorder
+from sturdis.local import binaries
+from sturdis.reach.server import at_address
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.archives import archiving, wait_until_stored
+from tests.support.clusters import clustered
+from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
+
+BEFORE_BACKUP, STEPS, ACT = 10, 40, 10
+"""The backup catches up after each act of so many steps."""
+
+OF_SOME_JOBS = ("obliterate", "drain", "eviction")
+"""The accidents that the application causes. A parent can survive them."""
+
+NEW_IN_6_2 = ("COPY", "GETDEL", "HRANDFIELD", "LMOVE", "SMISMEMBER", "ZMSCORE", "ZRANDMEMBER")
+
+HOUR_MS = 3_600_000
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The circumstances under which programs run."""
+
+    backup: str
+    """`journal`, `stream`, `export`, or `control`, which restarts a server with persistence."""
+    accident: str = "flush"
+    package: str = "bullmq"
+    twist: str = ""
+    """`twice`, `new archiver`, `not filed`, `databases`, `cluster`, `wide flow`, or a stand-in.
+
+    Those are `proxy`, which hides that its server is a cluster, and `redis 6.0`.
+    """
+    server: str | None = None
+
+    def __str__(self):
+        return "-".join(filter(None, (self.backup, self.accident, self.package, self.twist)))
+
+
+@dataclass(frozen=True)
+class Program:
+    """Some steps of a seed."""
+
+    seed: int
+    steps: tuple[int, ...] = tuple(range(STEPS))
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A program that has not come back as it was."""
+
+    program: Program
+    calls: list[str]
+    differences: list[str]
+
+    def __str__(self):
+        title = f"seed {self.program.seed}, steps {self.program.steps}"
+        return "\n  ".join(
+            (title, *self.calls[-60:], "and after the undo:", *self.differences[:20])
+        )
+
+
+def documented_limits(trial):
+    """Return what the manual says cannot come back in a trial, and so no program does."""
+    manual = (tiers.ROOT / "docs/backup-reference.md").read_text()
+    items = manual.partition("### What cannot come back")[2].partition("###")[0].split("\n- ")
+    limits = []
+    for item in items[1:]:
+        if trial.backup == "journal" and (trial.package == "bull" or not item.startswith("Bull ")):
+            limits += re.findall(r"`(\w+)`", item.partition(". ")[0])
+            limits += ["attempts without a backoff"] * ("without a backoff" in item)
+            limits += ["completion between two reads"] * ("completed between two reads" in item)
+        if trial.accident in OF_SOME_JOBS:
+            limits += ["retry after a release"] * ("retried after it had released" in item)
+    return limits
+
+
+def sturdis(*words):
+    command = [sys.executable, "-m", "sturdis", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+class ShardingProxy(TcpProxy):
+    """A stand-in for Redis Enterprise: it looks like one server, but keeps the slots apart."""
+
+    def answers(self, sent):
+        single = sent.replace(b"cluster_enabled:1", b"cluster_enabled:0")
+        return single.replace(b"_mode:cluster", b"_kind:proxied")
+
+
+class Site:
+    """The server of a trial. Without a backup, it is the control."""
+
+    def __init__(self, trial, folder, stack):
+        self.trial, self.folder, self.stack = trial, folder, stack
+        self.store = open_store(str(folder / "store"))
+        if trial.twist in ("cluster", "proxy"):
+            masters = 1 if trial.twist == "proxy" else 2
+            self.servers = stack.enter_context(clustered(folder, binaries.find_embedded(), masters))
+        else:
+            self.servers = [self._start()]
+        self.port = self.servers[0].port
+        if trial.twist == "proxy":
+            self.port = stack.enter_context(ShardingProxy(self.port)).port
+        self.url = f"redis://{LOOPBACK}:{self.port}"
+
+    def _start(self, port=0):
+        persistence = "yes" if self.trial.backup == "control" else "no"
+        settings = ("--repl-diskless-sync-delay", "0", "--appendonly", persistence)
+        for command in NEW_IN_6_2 if self.trial.twist == "redis 6.0" else ():
+            settings += ("--rename-command", command, "")
+        started = start_server(self.folder / "live", *settings, port=port, server=self.trial.server)
+        return self.stack.enter_context(started)
+
+    def save(self):
+        self.servers[0].call("SAVE")
+        shutil.move(self.folder / "live/dump.rdb", self.folder / "saved.rdb")
+
+    def restart(self, *, from_saved=False):
+        self.servers[0].kill()
+        (self.folder / "live/dump.rdb").unlink(missing_ok=True)
+        if from_saved:
+            shutil.copy(self.folder / "saved.rdb", self.folder / "live/dump.rdb")
+        self.servers = [self._start(self.port)]
+
+    @contextmanager
+    def backed_up(self):
+        yield
+
+    def catch_up(self):
+        """Wait until the backup has all that has happened."""
+
+    def notice(self):
+        """Wait until the backup has seen the accident."""
+
+    def undo(self):
+        """Undo every accident."""
+
+
+class Export(Site):
+    def catch_up(self):
+        (self.folder / "jobs.jsonl").unlink(missing_ok=True)
+        sturdis("queues", "export", "--output", self.folder / "jobs.jsonl", "--target", self.url)
+
+    def undo(self):
+        sturdis("queues", "restore", self.folder / "jobs.jsonl", "--yes", "--target", self.url)
+
+
+class Archive(Site):
+    def undo(self):
+        sturdis(
+            "restore", self.store, "--all-queues", "--to", "1h ago", "--into", self.url, "--yes"
+        )
+
+
+class Stream(Archive):
+    @contextmanager
+    def backed_up(self):
+        with archiving(self.port, self.store, known=True) as archiver:
+            archiver.next(Followed)
+            yield
+
+    def catch_up(self):
+        wait_until_stored(self.servers[0])
+
+    def notice(self):
+        if self.trial.accident not in ("restart", "rollback"):
+            self.catch_up()
+
+
+class Journal(Archive):
+    """It exports only when told to, since an export would mend what the journal has missed."""
+
+    newest = None
+
+    @contextmanager
+    def backed_up(self):
+        self.recorder = Recorder(at_address(self.url), self.store, lambda _notice: None, USUAL)
+        self.baseline = Baseline(HOUR_MS)
+        with closing(self.recorder), closing(self.baseline):
+            self.export()
+            yield
+
+    def export(self):
+        self.newest = taking.take(
+            at_address(self.url), self.store, HOUR_MS, previous=self.newest,
+            baseline=self.baseline, journal=self.recorder,
+        )  # fmt: skip
+
+    def catch_up(self):
+        wait_until(lambda: self.recorder.sync() is not None, "the journal is stored")
+
+    def notice(self):
+        self.catch_up()
+        if self.trial.twist != "not filed":
+            self.export()
+
+    def undo(self):
+        super().undo()
+        self.export()  # as the archiver does when it sees a restore
+
+
+SITES = {"control": Site, "export": Export, "stream": Stream, "journal": Journal}
+
+
+@contextmanager
+def application(trial, port):
+    """Yield a function that calls a command of programs.mjs."""
+    command = [
+        tiers.program("node"),
+        SUPPORT / "programs.mjs",
+        trial.package,
+        str(port),
+        trial.twist,
+    ]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as node:
+
+        def call(*words):
+            print(json.dumps(words), file=node.stdin, flush=True)
+            return json.loads(node.stdout.readline())
+
+        yield call
+
+
+def cause_accident(site, app):
+    accident = site.trial.accident
+    if accident in OF_SOME_JOBS:
+        app(accident)
+    elif accident in ("restart", "rollback"):
+        site.restart(from_saved=accident == "rollback")
+    else:
+        for server in site.servers:
+            server.call("FLUSHALL")
+
+
+def play(site, app):
+    """Play the programs, and yield their queues before each accident and after its undo."""
+    trial = site.trial
+    limits = documented_limits(trial)
+
+    def round_trip():
+        before = app("observe")
+        cause_accident(site, app)
+        site.notice()
+        site.undo()
+        return before, app("observe")
+
+    if trial.accident == "rollback":
+        site.save()
+    # The first export has the effect of any call so far.
+    app("play", 0, BEFORE_BACKUP, [limit for limit in limits if not limit.isidentifier()])
+    with ExitStack() as archiver:
+        archiver.enter_context(site.backed_up())
+        for first in range(BEFORE_BACKUP, STEPS, ACT):
+            app("play", first, first + ACT, limits)
+            if trial.twist == "wide flow" and first + ACT == STEPS:
+                app("wideFlow", STEPS, limits)
+            site.catch_up()
+            if first == BEFORE_BACKUP and trial.twist == "twice":
+                yield round_trip()
+            if first == BEFORE_BACKUP and trial.twist == "new archiver":
+                archiver.close()
+                archiver.enter_context(site.backed_up())
+        yield round_trip()
+
+
+def differences(trial, before, after):
+    """Yield what differs between two observations of a program's queues."""
+    for queue, was, now in zip("ab", before, after, strict=True):
+        for name in sorted({*was, *now}):
+            old, new = was.get(name), now.get(name)
+            is_excused = name == "paused" and new and str(trial).startswith("journal-obliterate")
+            if old == new or is_excused:
+                continue
+            if isinstance(old, dict) and isinstance(new, dict):
+                changed = [part for part in {*old, *new} if old.get(part) != new.get(part)]
+                old, new = ({part: side.get(part) for part in changed} for side in (old, new))
+            yield f"{queue}, {name}: {json.dumps(old)[:400]} became {json.dumps(new)[:400]}"
+
+
+def run(trial, programs):
+    """Return the programs that do not come back as they were, and how many jobs were compared."""
+    definitions = []
+    for number, program in enumerate(programs):
+        db = number % 2 if trial.twist == "databases" else 0
+        name = f"p{number // 2 if trial.twist == 'databases' else number}"
+        definitions.append({"name": name, "seed": program.seed, "steps": program.steps, "db": db})
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        site = SITES[trial.backup](trial, Path(folder), stack)
+        app = stack.enter_context(application(trial, site.port))
+        app("open", definitions)
+        trips = [*play(site, app)]
+        calls = app("calls")
+    failures, jobs = [], 0
+    for number, program in enumerate(programs):
+        wrong = []
+        for before, after in trips:
+            wrong += differences(trial, before[number], after[number])
+            jobs += sum(name.startswith("job ") for queue in before[number] for name in queue)
+        if wrong:
+            failures.append(Failure(program, calls[number], wrong))
+    return failures, jobs
+
+
+def shortest(trial, failure):
+    """Return a failure from which no further step can be left out."""
+
+    def failing(step_sets):
+        programs = [replace(failure.program, steps=tuple(sorted(steps))) for steps in step_sets]
+        return run(trial, programs)[0]
+
+    while trial.twist != "wide flow":
+        steps = {*failure.program.steps}
+        shorter = failing([steps - {step} for step in steps]) if steps else []
+        if not shorter:
+            break
+        # Most steps that can go by themselves can go together.
+        together = accumulate(({*other.program.steps} for other in shorter), set.intersection)
+        failure = min((*shorter, *failing(together)), key=lambda other: len(other.program.steps))
+    return failure
