@@ -137,7 +137,9 @@ class Recorder:
     def _resume(self, previous: Record, names: Sequence[str]) -> None:
         cursors = {state.name: state.before.last_event for state in previous.queues}
         for segment in segments.read(self._store, names):
-            cursors |= {block.name: block.cursor for block in segment.blocks}
+            for block in segment.blocks:
+                if block.cursor or block.gap:  # the block of a poll covers no events
+                    cursors[block.name] = block.cursor
         for name, cursor in cursors.items():
             if cursor and self._is_in_scope(name):
                 self._follower.follow(self._on_server(name), cursor)
