@@ -72,15 +72,15 @@ class Rereader:
         """Store removed schedulers and new parents. Return the blocks of changed settings."""
         probes = {queue: self._probes(queue, is_bull=queue not in cursors) for queue in names}
         changed, parents = {}, {}
-        asked = {queue: [*commands.values()] for queue, commands in probes.items()}
-        for queue, replies in masters.ask(asked).items():
-            found = dict(zip(probes[queue], replies, strict=True))
-            settings = to_fields(found.get("meta"))
+        commands = {queue: [*probes[queue].values()] for queue in names}
+        for queue, replies in masters.ask(commands).items():
+            reply_of = dict(zip(probes[queue], replies, strict=True))
+            settings = to_fields(reply_of.get("meta"))
             if settings != self._settings.get(queue, {}):
                 self._settings[queue], changed[queue] = settings, self._new_block(queue)
                 changed[queue].settings = settings or None
-            self._compare_schedulers(masters, queue, found["repeat"])
-            if jobs := self._new_parents(queue, found.get("waiting-children")):
+            self._compare_schedulers(masters, queue, reply_of["repeat"])
+            if jobs := self._new_parents(queue, reply_of.get("waiting-children")):
                 # An id between the last event and the next one.
                 moves = [Event(f"{cursors[queue]}-1", "waiting-children", job, {}) for job in jobs]
                 parents[queue] = Reading(self._new_block(queue), moves)

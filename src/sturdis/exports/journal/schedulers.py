@@ -51,17 +51,17 @@ class Schedulers:
         jobs = {key: [*{*states, *self._next_jobs(*key)}] for key, states in changed.items()}
         replies = ask_each(link, (_reads(*key, ids) for key, ids in jobs.items()))
         for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
-            block, known = readings[queue].block, self.due.setdefault(queue, {})
+            block, due_times = readings[queue].block, self.due.setdefault(queue, {})
             if isinstance(score, bytes):
-                known[name] = _due(score.decode())
+                due_times[name] = _due(score.decode())
                 self._vanished.pop((queue, name), None)
                 fields = reader.to_fields(template)
-                block.schedulers.append(Scheduler(to_text(name), str(known[name]), fields))
+                block.schedulers.append(Scheduler(to_text(name), str(due_times[name]), fields))
             else:
                 # A removal takes the scheduler's hash too, and takes its job only with an event.
                 # A flush, an obliterate or an eviction does otherwise.
                 has_ended = _has_ended(changed[queue, name], self._next_jobs(queue, name))
-                due = known.pop(name, None) or self._vanished.pop((queue, name), None)
+                due = due_times.pop(name, None) or self._vanished.pop((queue, name), None)
                 if not due:
                     continue
                 if template or not (any(exist) or has_ended):
