@@ -1,7 +1,7 @@
 """All error codes, and the exceptions that carry them."""
 
 from collections.abc import Collection, Mapping
-from typing import ClassVar
+from typing import ClassVar, Self
 
 OK = 0
 CHECK_FAILED = 1
@@ -203,6 +203,15 @@ class ArchiveError(SturdisError):
     """An archive and its store."""
 
     exit_status = 19
+    object_name = ""
+    """The damaged or missing object, or its chain; empty for other errors."""
+    is_recorded = False
+    """Whether the damage was noted in the store, or that was tried."""
+
+    def about(self, object_name: str) -> Self:
+        """Name the object that the error is about, and return the error."""
+        self.object_name = object_name
+        return self
 
 
 class AccessError(SturdisError):

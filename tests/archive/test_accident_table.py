@@ -3,7 +3,6 @@
 A job is lost if it was added, has not ended, and is not on the server.
 """
 
-import re
 from contextlib import ExitStack
 
 import pytest
@@ -14,7 +13,7 @@ from sturdis.archive.notices import Shrunk
 from sturdis.local import clock
 from tests.support.archives import wait_until_stored
 from tests.support.backup_sites import HOUR_MS, Journal, Stream, add, finish
-from tests.support.running import sturdis, type_line
+from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -209,11 +208,11 @@ def test_one_command_accepts_every_drain_of_a_queue(site):
     with site.backed_up():
         site.app((unfinished("nightly") + drain("nightly")) * 2 + add("mails", 1) + drain("mails"))
         (note,) = site.status()["notes"]
-    accept = re.search(r"sturdis archive accept .*", note)[0]
-    type_line(accept)
+    assert note.endswith("--expect bull:nightly:drained=on-purpose")
+    site.accept("--queue", "nightly")
     assert site.losses() == [({"mails": 1}, False)]
     site.accept()
-    type_line(accept)  # as after a night on which the queue was empty
+    site.accept("--queue", "nightly")  # as after a night on which the queue was empty
     assert site.prune() == 0
 
 

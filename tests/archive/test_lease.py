@@ -2,9 +2,9 @@
 
 import pytest
 
+from sturdis.archive.lease import Lease
 from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.store import exists, unavailable
-from sturdis.archive.writer.lease import Lease
 
 pytestmark = pytest.mark.pure
 

@@ -9,11 +9,10 @@ import pytest
 from pyrage import x25519
 
 from sturdis.address import Address
-from sturdis.archive import run, segments, status
+from sturdis.archive import lease, run, schedule, segments, status
 from sturdis.archive.layout import Proof
 from sturdis.archive.notices import Followed, MaintenanceFailed, Proven, Removed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer import lease, schedule
 from sturdis.archive.writer.maintenance import Policy, Round
 from sturdis.exports import inventory, taking
 from sturdis.exports.run import Exporter

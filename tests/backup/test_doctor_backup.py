@@ -59,7 +59,7 @@ def test_both_kinds_report_the_same_loss(site):
         status = backup.status(at_address(site.url))
         (loss,) = status.losses
         assert ([queue.name for queue in loss.queues], loss.jobs) == (["orders"], 30)
-        assert (len(status.problems), status.faults) == (1, [])
+        assert (len(status.problems), status.faults) == (1, ())
         backup.accept(point=loss.point)
         assert not backup.status(at_address(site.url)).problems
 

@@ -190,7 +190,7 @@ def test_removal_by_the_application_is_not_a_loss(server, site, app):
         app("await queue('mails').clean(0, 0, 'wait');")
         assert site.status().problems == ()
     with site.running():
-        assert site.newest().losses == ()
+        assert (site.status().held, len(site.status().quiet)) == ((), 1)
     assert site.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
 
 

@@ -28,6 +28,9 @@ HOUR_MS = 3_600_000
 class Site:
     """A server that can be restarted, its application, and its backup."""
 
+    expect = ()
+    """The expectations that its next archiver gets."""
+
     def __init__(self, folder, stack):
         self.folder, self._stack, self.address = folder, stack, str(folder / "store")
         self.store = open_store(self.address)
@@ -94,7 +97,8 @@ class Stream(Site):
 
     @contextmanager
     def backed_up(self):
-        with archiving(self.server, self.store, known=True, watch=0.05) as self.archiver:
+        options = {"known": True, "watch": 0.05, "expect": self.expect}
+        with archiving(self.server, self.store, **options) as self.archiver:
             self.archiver.next(Followed)
             yield
             self.catch_up()
@@ -150,7 +154,7 @@ class Journal(Exports):
     @contextmanager
     def backed_up(self):
         self.journaled = Journaled(self.server.port, self.address)
-        with self.journaled.running():
+        with self.journaled.running(expect=self.expect):
             yield
             self.catch_up()
 
@@ -160,7 +164,8 @@ class Journal(Exports):
             for block in self.journaled.blocks():
                 cursors[block.name] = max(cursors.get(block.name, ""), block.cursor, key=order)
             for key in self.server.call("KEYS", "bull:*:events"):
-                last = self.server.call("XREVRANGE", key, "+", "-", "COUNT", 1)[0][0].decode()
+                newest = self.server.call("XREVRANGE", key, "+", "-", "COUNT", 1)
+                last = newest[0][0].decode() if newest else ""
                 if order(cursors.get(Queue("bull", key.decode().split(":")[1]), "")) < order(last):
                     return False
             return True

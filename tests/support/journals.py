@@ -40,10 +40,10 @@ class Journaled:
         self._notices = SimpleQueue()
 
     @contextmanager
-    def running(self, store=None):
+    def running(self, store=None, **options):
         """Run the archiver during the block, which begins once its first export is stored."""
         stop, self._notices = threading.Event(), SimpleQueue()
-        exporter = Exporter(at_address(self.url), store or self.store, self._notices.put)
+        exporter = Exporter(at_address(self.url), store or self.store, self._notices.put, **options)
         thread = threading.Thread(target=exporter.run, args=(stop,))
         thread.start()
         try:

@@ -7,7 +7,8 @@ A chain is a snapshot and the unbroken replication stream after it.
 """
 
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import msgspec
 from msgspec import Struct
@@ -127,15 +128,25 @@ def recheck_after(store: Store, error: SturdisError) -> Finding | None:
 
     An earlier chain that the error names is rechecked too, so that `archive list` shows its damage.
     """
-    if error.code in CODES:
+    if isinstance(error, ArchiveError) and error.code in CODES:
         with suppress(ArchiveError):
-            for chain in [candidate for candidate in segments.chains(store) if candidate.snapshots][
-                :-1
-            ]:
-                if chain.name in error.what + error.why:
-                    recheck(store, chain.name)
+            restorable = [chain.name for chain in segments.chains(store) if chain.snapshots]
+            if (named := error.object_name.partition("/")[0]) in restorable[:-1]:
+                recheck(store, named)
             return recheck(store)
     return None
+
+
+@contextmanager
+def recording_damage(store: Store) -> Iterator[None]:
+    """Record any damage that a restore runs into, so `status` fails until it is replaced."""
+    try:
+        yield
+    except ArchiveError as error:
+        is_new = error.object_name and not error.is_recorded
+        if is_new and (finding := recheck_after(store, error)):
+            error.do, error.is_recorded = f"{error.do}\n{finding.advice}", True
+        raise
 
 
 def _read_to_end(store: Store, chain: Chain) -> Damage | None:

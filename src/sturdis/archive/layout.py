@@ -449,4 +449,4 @@ def damaged(name: str, why: str) -> ArchiveError:
         f"{name} is damaged",
         why=why,
         do=f"{sturdis()} archive verify STORE    shows what can still be restored",
-    )
+    ).about(name)

@@ -157,6 +157,18 @@ class MaintenanceFailed(Struct, frozen=True):
     do: str
 
 
+class Waiting(Struct, frozen=True):
+    """Another archiver has the store, and this one waits for its end."""
+
+    seconds: float
+
+
+class HeartbeatFailed(Struct, frozen=True):
+    """The outside monitor could not be called."""
+
+    why: str
+
+
 class Encrypted(Struct, frozen=True):
     """The archiver encrypts what it stores."""
 
@@ -186,4 +198,6 @@ Notice = (
     | Unbounded
     | Scheduled
     | MaintenanceFailed
+    | Waiting
+    | HeartbeatFailed
 )

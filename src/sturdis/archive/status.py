@@ -4,7 +4,7 @@ A chain is a snapshot and the unbroken replication stream after it. A proof is a
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from threading import Event
 
@@ -13,18 +13,20 @@ from msgspec.structs import replace
 
 from sturdis import replies
 from sturdis.address import Address
-from sturdis.archive import damage, layout, limits, segments
+from sturdis.archive import damage, layout, lease, limits, segments
 from sturdis.archive.advice import Advice
+from sturdis.archive.faults import Fault
 from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.layout import Chain, Proof
+from sturdis.archive.lease import ArchiverRecord
 from sturdis.archive.loss import shrinkage
+from sturdis.archive.loss.losses import QuietLoss
 from sturdis.archive.loss.shrinkage import Shrinkage
 from sturdis.archive.primary import USE_EXPORTS, Continued, Primary, lost_master
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
 from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
-from sturdis.archive.writer import lease, replicas, stamps
-from sturdis.archive.writer.lease import ArchiverRecord
+from sturdis.archive.writer import replicas, stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.local import clock
@@ -64,6 +66,10 @@ class Status(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     """Remarks that do not fail the check."""
     advice: Advice | None = None
+    faults: tuple[Fault, ...] = ()
+    """The `problems` of the archive itself, with their codes."""
+    of_failed_jobs: tuple[QuietLoss, ...] = ()
+    """The last flushes and restarts that took only failed jobs."""
 
 
 class Coverage(Struct, frozen=True):
@@ -108,26 +114,31 @@ def status_of(
     """
     info = None if link is None else client.info(link, "replication")
     archiver = lease.read(store)
-    behind, problems = None, list[str]()
+    behind, faults = None, list[Fault]()
     if link is not None and isinstance(info, Mapping):
         coverage = await_coverage(store, link, info, patience(archiver))
-        behind, problems = _compare(info, coverage, patience(archiver))
+        behind, faults = _compare(info, coverage, patience(archiver))
     else:
         coverage = _coverage(store)
     if isinstance(info, Unseen):
-        problems.append(f"whether it is up to date is not known: {info.reason}")
+        faults.append(Fault("unknown", f"whether it is up to date is not known: {info.reason}"))
     if advice is None:
         advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
-    losses = shrinkage.listed(store, coverage.chains, shrinkage.reviewed(store))
-    for loss in (candidate for candidate in losses if not candidate.unknown):
-        problems.append(f"{loss}: {loss.advice(advice.store, advice.target, advice.options)}")
+    review = shrinkage.reviewed(store)
+    losses = shrinkage.listed(store, coverage.chains, review)
     proof, unproven = proof_problems(store, archiver, advice)
-    problems = [*_chain_problems(store, coverage, advice), *problems, *unproven]
-    problems += limits.restore_problems(store, coverage.chains, proof)
-    keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
-    kept_since_ms = clock.now_ms() - keep_ms if keep_ms else None
-    notes = (*shrinkage.notes(losses, advice.store, kept_since_ms), *_clock_notes(coverage.newest))
-    return Status(coverage.newest, behind, proof, tuple(problems), tuple(losses), notes, advice)
+    unreadable = limits.restore_problems(store, coverage.chains, proof)
+    faults = [*_chain_faults(store, coverage, advice), *faults]
+    faults += (Fault("unproven", problem) for problem in unproven)
+    faults += (Fault("no_reader", problem) for problem in unreadable)
+    problems = [fault.message for fault in faults]
+    where = (advice.store, advice.target, advice.options)
+    problems += (f"{loss}: {loss.advice(*where)}" for loss in losses if not loss.unknown)
+    return Status(
+        coverage.newest, behind, proof, tuple(problems), tuple(losses),
+        tuple(_notes(coverage.newest, losses, archiver)), advice, tuple(faults),
+        tuple(review.of_failed_jobs),
+    )  # fmt: skip
 
 
 def _archived(store: Store, chains: Sequence[Chain]) -> str:
@@ -139,15 +150,15 @@ def _archived(store: Store, chains: Sequence[Chain]) -> str:
     return "TARGET"
 
 
-def _chain_problems(store: Store, coverage: Coverage, advice: Advice) -> list[str]:
+def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Fault]:
     if coverage.newest is None:
-        return ["nothing is stored yet"]
+        return [Fault("empty", "nothing is stored yet")]
     problems = list(coverage.newest.problems)
     if problems and damage.recorded(store, coverage.chains[-1]):
         problems[-1] += "; a running archiver now takes a new snapshot"
         if coverage.acknowledged is None:
             problems[-1] += f"; if none runs, start `{advice.archive('run')}`"
-    return problems
+    return [Fault("damaged", problem) for problem in problems]
 
 
 def proof_problems(
@@ -175,14 +186,18 @@ def proof_problems(
     return proof, [f"{problem}; `{advice.archive('prove')}` tries it now" for problem in problems]
 
 
-def _clock_notes(newest: ArchivedChain | None) -> tuple[str, ...]:
-    if newest is None or newest.end_ms <= clock.now_ms() + 5 * stamps.TOLERANCE_MS:
-        return ()
-    note = (
-        "the archive's last time is in the future: the archiver's clock is or was ahead of this "
-        "one. A restore to a time warns if that affects it"
-    )
-    return (note,)
+def _notes(
+    newest: ArchivedChain | None, losses: Sequence[Shrinkage], archiver: ArchiverRecord | None
+) -> Iterator[str]:
+    keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
+    if losses and keep_ms and losses[0].time_ms < clock.now_ms() - keep_ms:
+        since = layout.shown_time(losses[0].time_ms)
+        yield f"more is kept than the retention asks for, until the loss of {since} is settled"
+    if newest and newest.end_ms > clock.now_ms() + 5 * stamps.TOLERANCE_MS:
+        yield (
+            "the archive's last time is in the future: the archiver's clock is or was ahead of "
+            "this one. A restore to a time warns if that affects it"
+        )
 
 
 def patience(archiver: ArchiverRecord | None) -> float:
@@ -260,22 +275,23 @@ def await_stored(link: Link, offset: int, seconds: float) -> int | None:
 
 def _compare(
     info: Mapping[str, str], coverage: Coverage, seconds: float
-) -> tuple[int | None, list[str]]:
-    """Return the lag in bytes, if it is known, and the problems."""
+) -> tuple[int | None, list[Fault]]:
+    """Return the lag in bytes, if it is known, and the faults."""
     end = replies.number(info, "master_repl_offset")
-    newest, acknowledged, problems = coverage.newest, coverage.acknowledged, []
+    newest, acknowledged, faults = coverage.newest, coverage.acknowledged, []
     if cause := lost_master(info):
-        problems.append(f"{cause}: the master's writes are not stored")
+        faults.append(Fault("behind", f"{cause}: the master's writes are not stored"))
     if newest is not None and not is_of_server(newest, info):
-        problems.append("the last stored write is not of this server, or from before its restart")
+        message = "the last stored write is not of this server, or from before its restart"
+        faults.append(Fault("other_server", message))
     if acknowledged is None:
-        problems.append(NO_ARCHIVER)
-    if problems or acknowledged is None or newest is None or newest.problems:
-        return None, problems
+        faults.append(Fault("no_archiver", NO_ARCHIVER))
+    if faults or acknowledged is None or newest is None or newest.problems:
+        return None, faults
     if acknowledged < end:
-        return end - acknowledged, [f"a write is not stored after {seconds:.0f} s"]
+        return end - acknowledged, [Fault("behind", f"a write is not stored after {seconds:.0f} s")]
     if coverage.lacking:
-        return end - _end_offset(newest), [coverage.lacking]
+        return end - _end_offset(newest), [Fault("behind", coverage.lacking)]
     return 0, []
 
 

@@ -4,6 +4,7 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.archive.advice import Advice
+from sturdis.archive.faults import Fault
 from sturdis.archive.layout import Proof
 from sturdis.archive.loss.losses import alternatives, restore_command
 from sturdis.archive.loss.shrinkage import Shrinkage
@@ -31,6 +32,7 @@ class _Answer(Struct):
     error: _Failure | None = None
     proof: Proof | None = None
     problems: tuple[str, ...] = ()
+    faults: tuple[Fault, ...] | None = None
     losses: tuple[Shrinkage, ...] = ()
     notes: tuple[str, ...] = ()
 
@@ -56,10 +58,15 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
         return Unseen("`archive status` in the archiver's pod gave no answer that can be read")
     if answer.error:
         return Unseen(f"{answer.error.what}: {answer.error.why}")
+    faults = answer.faults
+    if faults is None:  # an older image has only sentences, and those of losses among them
+        of_losses = tuple(str(loss) for loss in answer.losses)
+        sentences = (problem for problem in answer.problems if not problem.startswith(of_losses))
+        faults = tuple(Fault("unknown", sentence) for sentence in sentences)
     return Status(
         summary=(),
         proof=answer.proof,
-        problems=answer.problems,
+        faults=faults,
         losses=[_as_deployed(as_loss(shrinkage, advice), advice) for shrinkage in answer.losses],
         notes=answer.notes,
         advice=advice,

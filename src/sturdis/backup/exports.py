@@ -2,6 +2,7 @@
 
 # ruff: noqa: ARG002  the protocol has arguments that only the stream needs
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from sturdis.archive.layout import Proof, shown_time
 from sturdis.archive.prune import DAY_MS, Expired
 from sturdis.archive.stores.store import Store
 from sturdis.backup.interface import (
+    QUIET,
     Accepted,
     Deletions,
     Kind,
@@ -23,16 +25,21 @@ from sturdis.backup.interface import (
     Point,
     Proven,
     Pruned,
+    Purpose,
     Ranges,
     Status,
 )
+from sturdis.bullmq.queues import queue_values
 from sturdis.exports import inventory, records, storage
+from sturdis.exports.ledger.lag import REASONS
 from sturdis.exports.records import Record
 from sturdis.local import clock, signals
 from sturdis.reach.reached import Reached
 from sturdis.reach.server import at_address
 from sturdis.restore.fetching import Tell
 from sturdis.target import TargetRequest
+
+SHOWN_LAGS = 3
 
 
 @dataclass(frozen=True)
@@ -43,23 +50,31 @@ class ExportsBackup:
     kind: ClassVar[Kind] = "exports"
 
     def status(
-        self,
-        server: Reached | None = None,
-        advice: Advice | None = None,
-        *,
-        is_routine: bool = False,
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
     ) -> Status:
         """See `Backup.status`."""
-        status = inventory.status(self.store, server, is_routine=is_routine)
-        advice = advice or status.advice or Advice(str(self.store))
-        values = {"export": status.newest and record_values(status.newest), "losses": status.held}
+        status = inventory.status(self.store, server, is_routine=use == "routine")
+        advice, coverage = advice or status.advice or Advice(str(self.store)), status.coverage
+        export = status.newest and record_values(status.newest)
+        if export and status.newest:
+            measured_ms = coverage.stored_until_ms or status.reported_ms
+            promised_ms = status.newest.journal_ms or status.newest.window_ms
+            export["max_loss_ms"] = max(promised_ms, clock.now_ms() - measured_ms)
+        lags = [
+            {**queue_values(lag.queue), "since_ms": lag.since_ms, "cause": lag.cause}
+            for lag in coverage.lags
+        ]
+        values = {"export": export, "losses": status.held, "unstored": lags}
+        quiet = (self._loss(loss, advice) for loss in status.quiet)
         return Status(
-            summary=[*_summary(status.newest, advice, has_server=server is not None)],
+            summary=[*_summary(status, advice, has_server=server is not None)],
             proof=status.proof,
-            problems=status.problems,
+            faults=status.faults,
             losses=[self._loss(loss, advice) for loss in status.held],
             notes=status.notes,
             suspected=self._suspected(status.lacking, advice) if status.lacking else None,
+            quiet=[replace(loss, description=QUIET, is_quiet=True) for loss in quiet],
+            stored_until_ms=coverage.stored_until_ms or None,
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
         )
@@ -137,13 +152,32 @@ class ExportsBackup:
         return inventory.recording_damage(self.store)
 
 
-def _summary(newest: Record | None, advice: Advice, *, has_server: bool) -> Iterator[str]:
-    if newest:
-        age = units.lasting((clock.now_ms() - newest.time_ms) / 1000)
-        yield f"exported {shown_time(newest.time_ms)}, {age} ago: {content(newest)}"
-        yield from limits(newest)
+def _summary(status: inventory.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
+    if newest := status.newest:
+        when = f"{shown_time(newest.time_ms)}, {_age(newest.time_ms)} ago"
+        yield f"exported {when}: {content(newest)}"
+        yield from limits(newest, [*_can_lose(status)])
     if not has_server:
         yield f"server   not compared; name it: {advice.archive('status')}"
+
+
+def _can_lose(status: inventory.Status) -> Iterator[str]:
+    coverage = status.coverage
+    lags = sorted(coverage.lags, key=lambda lag: lag.since_ms)
+    for lag in lags[:SHOWN_LAGS]:
+        jobs = f"the jobs added to {lag.queue.short} in the last {_age(lag.since_ms)}"
+        yield f"can lose {jobs}: {REASONS[lag.cause]}"
+    if more := len(lags[SHOWN_LAGS:]):
+        yield f"can lose new jobs of {units.counted(more, 'more queue')}; --json lists all"
+    if not coverage.compared_ms:
+        yield "can lose unknown: the store was not compared with its server"
+    elif not lags:
+        yield f"can lose no job that was added before {shown_time(coverage.compared_ms)}"
+    yield f"archiver last stored something {_age(status.reported_ms)} ago"
+
+
+def _age(time_ms: int) -> str:
+    return units.lasting(math.ceil(max(1, clock.now_ms() - time_ms) / 1000))
 
 
 def _point(export: inventory.Stored) -> Point:
@@ -174,8 +208,8 @@ def content(record: Record) -> str:
     return f"{record.jobs:,} jobs in {queues}{masters}"
 
 
-def limits(record: Record) -> Iterator[str]:
-    """Yield labelled lines on what the backup covers, and what it can lose."""
+def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[str]:
+    """Yield labelled lines on what the backup covers, and what it can lose unless `measured`."""
     every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
     if record.is_journaled:
         window = units.lasting(record.journal_ms / 1000)
@@ -183,7 +217,9 @@ def limits(record: Record) -> Iterator[str]:
         yield f"follows  the queues' events, with an export every {every}"
     else:
         yield f"covers   the queues' jobs, schedulers and settings, every {every}; no other keys"
-    yield f"can lose the jobs added in the last {window}; jobs that ran in that time may run again"
+    yield from measured or [
+        f"can lose the jobs added in the last {window}; jobs that ran in that time may run again"
+    ]
     if record.full_every_ms:
         full = units.lasting(record.full_every_ms / 1000)
         yield f"can lack changes without an event, such as updateData, of the last {full}"

@@ -4,6 +4,7 @@ Each kind detects losses in its own way. A result's `values` are its released JS
 differ between the kinds.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Literal, Protocol
@@ -11,12 +12,15 @@ from typing import Literal, Protocol
 from msgspec import Struct
 
 from sturdis.archive.advice import Advice
+from sturdis.archive.faults import Fault
 from sturdis.archive.inventory import ArchivedChain
 from sturdis.archive.layout import Proof
 from sturdis.archive.loss.deletions import Event
 from sturdis.archive.prune import Expired
 from sturdis.archive.stores.store import Store
+from sturdis.bullmq.expectations import EMPTYING
 from sturdis.bullmq.queues import Queue
+from sturdis.commands import shell_command
 from sturdis.reach.reached import Reached
 from sturdis.restore.fetching import Tell
 from sturdis.target import TargetRequest
@@ -24,6 +28,13 @@ from sturdis.target import TargetRequest
 Kind = Literal["stream", "exports"]
 
 Values = Mapping[str, object]
+
+Purpose = Literal["check", "routine", "restore"]
+"""What a status is for. A `routine` check leaves the search for new losses to the archiver."""
+
+MOST_HABITS = 3
+
+QUIET = "the jobs had failed, may have run, or were deleted on purpose"
 
 
 class Loss(Struct, frozen=True, kw_only=True):
@@ -44,6 +55,13 @@ class Loss(Struct, frozen=True, kw_only=True):
     description: str
     advice: str
     """The commands that undo it or accept it."""
+    is_quiet: bool = False
+    """Whether it is ordinary use, which only a restore lists."""
+
+    @property
+    def id(self) -> str:
+        """Tells it from the other losses of its backup, for as long as it is open."""
+        return self.point
 
     @property
     def named_queues(self) -> tuple[Queue, ...]:
@@ -57,8 +75,7 @@ class Status(Struct, frozen=True, kw_only=True):
     summary: Sequence[str]
     """Labelled lines on what is stored, and how far that is behind the server."""
     proof: Proof | None
-    problems: Sequence[str]
-    """Every reason why the check fails, including the certain losses."""
+    faults: Sequence[Fault]
     losses: Sequence[Loss]
     """The oldest first."""
     notes: Sequence[str]
@@ -66,12 +83,25 @@ class Status(Struct, frozen=True, kw_only=True):
     values: Values
     suspected: Loss | None = None
     """A possible loss that the backup cannot confirm, such as a restart after its end."""
+    quiet: Sequence[Loss] = ()
+    """For a restore, the bulk deletions that raise no alarm but can be undone, the oldest first."""
+    stored_until_ms: int | None = None
+    """All jobs that the server got before this time are stored; None if that was not measured."""
 
     @property
-    def faults(self) -> list[str]:
-        """The problems of the backup itself, without the losses of the server."""
-        of_losses = tuple(loss.description for loss in self.losses if loss.is_certain)
-        return [problem for problem in self.problems if not problem.startswith(of_losses)]
+    def problems(self) -> list[str]:
+        """Every reason why the check fails: the faults, and the certain losses."""
+        losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
+        return [*(fault.message for fault in self.faults), *losses]
+
+    def habits(self) -> Iterator[str]:
+        """Yield advice for the queues that were emptied repeatedly."""
+        emptying = (loss for loss in self.losses if loss.kind in EMPTYING)
+        emptied = Counter(queue.base for loss in emptying for queue in loss.queues)
+        for base, times in emptied.most_common(MOST_HABITS):
+            if times > 1:
+                option = shell_command("--expect", f"{base}:drained=on-purpose")
+                yield f"{base} was emptied {times} times; if on purpose, give the archiver {option}"
 
 
 class Point(Struct, frozen=True, kw_only=True):
@@ -144,16 +174,11 @@ class Backup(Protocol):
         """Where its objects are."""
 
     def status(
-        self,
-        server: Reached | None = None,
-        advice: Advice | None = None,
-        *,
-        is_routine: bool = False,
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
     ) -> Status:
         """Compare the backup with `server`, or check only the store without one.
 
-        `advice` builds suggested commands. `is_routine` marks a periodic check, which leaves the
-        search for new losses to the archiver.
+        `advice` builds suggested commands.
         """
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:

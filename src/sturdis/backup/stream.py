@@ -10,18 +10,20 @@ from typing import ClassVar
 import msgspec
 
 from sturdis import units
-from sturdis.archive import inventory, run, segments
+from sturdis.archive import damage, inventory, lease, run, segments
 from sturdis.archive.advice import Advice
 from sturdis.archive.inventory import ArchivedChain, Verified
 from sturdis.archive.layout import Chain, Segment, shown_time
-from sturdis.archive.loss import deletions
+from sturdis.archive.loss import deletions, quiet
 from sturdis.archive.loss.accident_index import Index
-from sturdis.archive.loss.losses import OF_ONE_QUEUE
+from sturdis.archive.loss.losses import OF_ONE_QUEUE, QuietLoss
+from sturdis.archive.loss.review import KEPT_QUIET
 from sturdis.archive.loss.shrinkage import Shrinkage
-from sturdis.archive.prune import Expired
+from sturdis.archive.prune import DAY_MS, Expired
 from sturdis.archive.status import FOR_A_CLUSTER, is_of_server, status_of
 from sturdis.archive.stores.store import Store
 from sturdis.backup.interface import (
+    QUIET,
     Accepted,
     Deletions,
     Kind,
@@ -29,10 +31,13 @@ from sturdis.backup.interface import (
     Point,
     Proven,
     Pruned,
+    Purpose,
     Ranges,
     Status,
 )
 from sturdis.facts import Unseen
+from sturdis.jobs import scripts
+from sturdis.local import clock
 from sturdis.reach.reached import Reached
 from sturdis.redis import client
 from sturdis.redis.client import Link
@@ -41,6 +46,9 @@ from sturdis.target import TargetRequest
 
 KINDS = {"flushall": "flush", "flushdb": "flush", "del": "deletion or eviction"}
 """The kinds of loss that are not named after their command."""
+
+QUIET_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
+"""How far back, and for how long, a restore searches for deletions that raise no alarm."""
 
 
 @dataclass(frozen=True)
@@ -53,14 +61,10 @@ class StreamBackup:
     kind: ClassVar[Kind] = "stream"
 
     def status(
-        self,
-        server: Reached | None = None,
-        advice: Advice | None = None,
-        *,
-        is_routine: bool = False,  # noqa: ARG002  the archiver finds the losses anyway
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
     ) -> Status:
         """See `Backup.status`."""
-        suspected = None
+        suspected, deleted, compared_ms = None, list[QuietLoss](), clock.now_ms()
         if server is None:
             status = status_of(self.store, None, advice=advice)
             advice = status.advice or Advice(str(self.store))
@@ -71,17 +75,31 @@ class StreamBackup:
                 status = status_of(self.store, link, advice=advice)
                 if status.chain and status.chain.server and status.behind is None:
                     suspected = _unseen_restart(status.chain, link)
+                if use == "restore":
+                    deleted = self._quiet(status, server, link)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
         return Status(
             summary=[*_summary(status, advice, has_server=server is not None)],
             proof=status.proof,
-            problems=status.problems,
+            faults=status.faults,
             losses=[as_loss(shrinkage, advice) for shrinkage in status.losses],
             notes=status.notes,
             advice=advice,
             values=msgspec.to_builtins(values),
             suspected=suspected,
+            quiet=[_as_quiet(loss) for loss in deleted],
+            stored_until_ms=compared_ms if status.behind == 0 else None,
         )
+
+    def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
+        """Return the last deletions that raise no alarm, and have not been undone."""
+        since_ms = clock.now_ms() - QUIET_MS
+        events = self.deletions(since_ms, SEARCH_SECONDS).events
+        of_servers = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)
+        losses = [*of_servers, *quiet.of_events(events, lease.expected(self.store))]
+        losses.sort(key=lambda loss: loss.time_ms)
+        with scripts.allowed(link, f"{server.name} refuses to show its queues"):
+            return [loss for loss in losses[-KEPT_QUIET:] if not quiet.is_restored(link, loss)]
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
         """See `Backup.points`."""
@@ -147,14 +165,16 @@ class StreamBackup:
 
     def recording_damage(self) -> AbstractContextManager[None]:
         """See `Backup.recording_damage`."""
-        return fetching.recording_damage(self.store)
+        return damage.recording_damage(self.store)
 
 
 def _summary(status: run.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
     if status.chain is not None and status.chain.server:
         age = units.lasting(run.age_seconds(status.chain.end_ms))
         yield f"stored   up to {shown_time(status.chain.end_ms)}, {age} ago"
-    if status.behind is not None:
+    if status.behind == 0:
+        yield "behind   nothing: the store has the server's last write"
+    elif status.behind is not None:
         yield f"behind   {units.human_bytes(status.behind)} that the server wrote since"
     elif not has_server:
         yield f"behind   unknown; name the server to compare: {advice.archive('status')}"
@@ -173,6 +193,14 @@ def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
         description=str(shrinkage),
         advice=shrinkage.advice(advice.store, advice.target, advice.options),
     )
+
+
+def _as_quiet(loss: QuietLoss) -> Loss:
+    return Loss(
+        time_ms=loss.time_ms, point=loss.position, kind=KINDS.get(loss.cause, loss.cause),
+        queues=tuple(loss.queues), jobs=loss.jobs, is_certain=False, description=QUIET,
+        is_of_all_queues=loss.cause in ("flushall", "flushdb", "restart"), advice="", is_quiet=True,
+    )  # fmt: skip
 
 
 def _unseen_restart(chain: ArchivedChain, link: Link) -> Loss | None:

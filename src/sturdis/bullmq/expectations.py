@@ -12,13 +12,16 @@ from sturdis.errors import UsageError, closest
 from sturdis.ignore import Rule
 from sturdis.units import parse_duration, printable
 
-KEYS = ("maxWait", "workers", "failures", "runsEvery")
+KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
 
-CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",)}
+CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
 """The values of the keys that take no duration."""
 
 START_SECONDS = 900
 """How long a worker that starts on demand may take, unless `maxWait` says otherwise."""
+
+EMPTYING = ("drain", "obliterate")
+"""The accidents that `drained=on-purpose` excuses."""
 
 ANY_NAME = ""
 
@@ -34,6 +37,7 @@ class Expectation(Struct, frozen=True):
     tells_any_failure: bool = False
     runs_every: Mapping[str, float] = {}
     """The longest time between two completed jobs, by job name or `ANY_NAME`."""
+    is_drained_on_purpose: bool = False
 
     @property
     def accepted_wait(self) -> float | None:
@@ -68,6 +72,8 @@ class Statement(Struct, frozen=True):
             case "runsEvery":
                 spans = {**expected.runs_every, self.job_name: parse_duration(self.value)}
                 return replace(expected, runs_every=spans)
+            case "drained":
+                return replace(expected, is_drained_on_purpose=True)
         return expected
 
 
@@ -83,6 +89,10 @@ class Expectations(Struct, frozen=True):
             if statement.is_about(queue):
                 expected = statement.added_to(expected)
         return expected
+
+    def excuses(self, accident: str, queue: Queue) -> bool:
+        """Return whether a kind of accident, such as `drain`, is intended in a queue."""
+        return accident in EMPTYING and self.of(queue).is_drained_on_purpose
 
     def unknown_keys(self) -> Iterator[str]:
         """Yield a warning for each unknown key."""
@@ -118,6 +128,11 @@ def _statement(text: str) -> Statement:
     elif key in KEYS and not parse_duration(value):
         raise ValueError(f"{key} must be longer than 0")
     return Statement(parts["queue"], key, value, parts["name"])
+
+
+def of_drains(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return those of some valid expectations that concern the backup."""
+    return tuple(text for text in texts if _statement(text).key == "drained")
 
 
 def objection(text: str) -> str:

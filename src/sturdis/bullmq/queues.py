@@ -193,6 +193,11 @@ FINISHED = ("completed", "failed")
 """States of jobs that have ended."""
 
 
+def queue_values(queue: Queue) -> dict[str, object]:
+    """Return a queue for JSON."""
+    return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+
+
 def unfinished(counts: Mapping[str, int]) -> int:
     """Return how many jobs have not ended."""
     return sum(count for state, count in counts.items() if state not in FINISHED)

@@ -30,6 +30,7 @@ from sturdis.cli.shared.options import (
 )
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.urls import heartbeat_url, urls
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 from sturdis.invocation import sturdis
 
@@ -135,9 +136,9 @@ def command(
     target_request = partial(reach.anywhere, output, target, where, "watch", typed=typed)
     if silence is not None:
         return _silence(output, silence, [state] if state else _folders(target_request(), spec))
-    urls, beat = destinations(notify, heartbeat)
+    notified, beat = destinations(notify, heartbeat)
     accepted, deployment = _accepted(output, ignore, spec), deployment_of(spec, name, link, board)
-    settings = Settings(every, urls, beat, state, archive, accepted, repeat, error_texts)
+    settings = Settings(every, notified, beat, state, archive, accepted, repeat, error_texts)
     settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
     settings = replace(settings, spec_error="" if spec else _spec_error())
     if test:
@@ -252,38 +253,7 @@ def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) ->
 
 def destinations(notify: Sequence[str], heartbeat: str | None) -> tuple[list[str], str | None]:
     """Return the URLs for messages and that of the heartbeat, as typed or from their variables."""
-    beats = _urls([heartbeat] if heartbeat is not None else [], HEARTBEAT_VARIABLE)
-    if beats[1:]:
-        raise click.BadParameter("there is more than one URL.", param_hint="'--heartbeat'")
-    return _urls(notify, NOTIFY_VARIABLE), next(iter(beats), None)
-
-
-def _urls(typed: Sequence[str], variable: str) -> list[str]:
-    """Return the URLs that were typed, else those of a variable; `@FILE` has one in each line.
-
-    Raises:
-        UsageError: `usage`: a file cannot be read, or a value or file is empty.
-    """
-    urls = []
-    for word in typed or os.environ.get(variable, "").split():
-        try:
-            text = Path(word[1:]).read_text("utf-8-sig") if word.startswith("@") else word
-        except (OSError, ValueError) as error:
-            raise _no_url(getattr(error, "strerror", None) or "it is not text") from error
-        lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
-        if not lines:
-            raise _no_url("it is empty; perhaps it came from a variable that is not set")
-        urls += lines
-    return urls
-
-
-def _no_url(why: str) -> UsageError:
-    return UsageError(
-        "usage",
-        "a value or file of --notify or --heartbeat has no URL",
-        why=why,
-        do="give a URL, or @FILE with one URL in each line",
-    )
+    return urls(notify, NOTIFY_VARIABLE), heartbeat_url(heartbeat, HEARTBEAT_VARIABLE)
 
 
 def _test(output: Output, settings: "Settings") -> int:

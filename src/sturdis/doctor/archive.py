@@ -8,12 +8,15 @@ from msgspec.structs import replace
 from sturdis import replies, units
 from sturdis.archive import keys, status
 from sturdis.archive.advice import Advice
+from sturdis.archive.faults import Fault
 from sturdis.archive.primary import lost_master
 from sturdis.archive.stores.opening import is_bucket
 from sturdis.backup.advice import list_losses
 from sturdis.backup.interface import Loss, Status
 from sturdis.backup.kinds import open_backup
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.bullmq import expectations
+from sturdis.bullmq.expectations import Expectations
+from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, ranked
 from sturdis.doctor.observe.routine import is_repeating
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
@@ -35,7 +38,9 @@ SHOWN_LOSSES = 3
 """The finding describes this many of the newest losses; `restore` lists all."""
 
 
-def with_archive(found: Diagnoses, server: Reached, store: str | None = None) -> Diagnoses:
+def with_archive(
+    found: Diagnoses, server: Reached, store: str | None = None, expect: Sequence[str] = ()
+) -> Diagnoses:
     """Add the backup's status to the diagnoses.
 
     The store is `store`, or else the one that `up` uses. Without either, only INFO is checked.
@@ -44,7 +49,9 @@ def with_archive(found: Diagnoses, server: Reached, store: str | None = None) ->
     address = store or (up.archive if up else "")
     with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
         try:
-            return _with_store(found, server, address) if address else _with_info(found, server)
+            if address:
+                return _with_store(found, server, address, expectations.parse(expect))
+            return _with_info(found, server)
         except SturdisError as error:
             return _with_unseen(found, error.why)
 
@@ -70,18 +77,26 @@ def with_deployed_archive(
     return with_status(found, result)
 
 
-def _with_store(diagnoses: Diagnoses, server: Reached, address: str) -> Diagnoses:
+def _with_store(
+    diagnoses: Diagnoses, server: Reached, address: str, expected: Expectations
+) -> Diagnoses:
     key_files = server.running.key_files if server.running else ()
     try:
-        result = open_backup(address, key_files).status(server, is_routine=is_repeating())
+        backup = open_backup(address, key_files)
+        result = backup.status(server, use="routine" if is_repeating() else "check")
     except ArchiveError as error:
         if error.code == "archive.key":
             raise  # nothing is known of the archive
         if error.code == "archive.store" and is_bucket(address):
             raise  # this shell may lack the archiver's credentials
-        fault = f"{error.what}: {error.why}"
+        fault = Fault("unknown", f"{error.what}: {error.why}")
         return _with_finding(diagnoses, _not_current([fault], Advice.of(address, server)))
-    return with_status(diagnoses, result)
+    losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
+    return with_status(diagnoses, replace(result, losses=losses))
+
+
+def _is_excused(loss: Loss, expected: Expectations) -> bool:
+    return bool(loss.queues) and all(expected.excuses(loss.kind, queue) for queue in loss.queues)
 
 
 def with_status(found: Diagnoses, result: Status) -> Diagnoses:
@@ -95,7 +110,8 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     if newest := result.suspected or next(reversed(uncertain), None):
         command = list_losses(result.advice) or result.advice.archive("status")
         found = _with_notes(found, f"unknown: {newest.description}; see {command}")
-    return _with_notes(found, *(f"the backup: {note}" for note in result.notes))
+    notes = (*result.notes, *result.habits())
+    return _with_notes(found, *(f"the backup: {note}" for note in notes))
 
 
 def _with_info(diagnoses: Diagnoses, server: Reached) -> Diagnoses:
@@ -105,7 +121,8 @@ def _with_info(diagnoses: Diagnoses, server: Reached) -> Diagnoses:
     with Link(server.address) as link:
         problems = _check_server(link)
         if problems:
-            return _with_finding(diagnoses, _not_current(problems, advice))
+            faults = [Fault("behind", problem) for problem in problems]
+            return _with_finding(diagnoses, _not_current(faults, advice))
         if is_repeating():  # `watch` has no use for notes
             return diagnoses
         if problems is None and not status.count_archivers(link):
@@ -128,6 +145,7 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
     commands = [loss.advice for loss in newest[:SHOWN_LOSSES]]
     if command := list_losses(advice):
         commands.insert(0, f"{command}\nwhich lists the losses and asks; or undo one directly:")
+    tracked = tuple(map(_tracked, newest))
     return Diagnosis(
         "archive",
         Severity.SERIOUS,
@@ -137,17 +155,27 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
         f"So {BEFORE_A_RESTART}.",
         "\n".join(commands),
         now=True,
+        subjects=tuple(loss.subject for loss in tracked),
+        losses=tracked,
     )
 
 
-def _not_current(faults: Sequence[str], advice: Advice) -> Diagnosis:
+def _tracked(loss: Loss) -> BackedUpLoss:
+    places = [str(queue) for queue in loss.queues]
+    if loss.kind in ("flush", "restart", "rollback"):
+        places.append("")
+    return BackedUpLoss(f"the loss at {loss.id}", loss.time_ms / 1000, tuple(places))
+
+
+def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
     return Diagnosis(
         "archive",
         Severity.SERIOUS,
         "the backup is not current, or not restorable",
-        "; ".join(faults),
+        "; ".join(fault.message for fault in faults),
         "If the server's data were lost now, a restore would not bring all of it back.",
         f"read the archiver's messages, then {advice.archive('status')}",
+        faults=tuple(fault.code for fault in faults),
     )
 
 

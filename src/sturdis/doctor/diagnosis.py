@@ -36,6 +36,15 @@ OTHER_ERRORS = "logs.other"
 """The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
 
+class BackedUpLoss(Struct, frozen=True):
+    """What `watch` needs to tell a loss in the backup from those that it has seen itself."""
+
+    subject: str
+    at: float
+    places: tuple[str, ...]
+    """Its queues, as in `Diagnosis.place`; an empty name stands for the server."""
+
+
 class Diagnosis(Struct, frozen=True):
     """One problem."""
 
@@ -69,6 +78,10 @@ class Diagnosis(Struct, frozen=True):
     """The exact names of the jobs that fail; empty: they may have any name."""
     is_over: bool = False
     """Whether evidence shows that the problem has ended. It then ranks below all others."""
+    faults: tuple[str, ...] = ()
+    """The codes of what is wrong with the backup."""
+    losses: tuple[BackedUpLoss, ...] = ()
+    """The losses that the backup holds; each is also one of the `subjects`."""
 
     @property
     def is_wrong_now(self) -> bool:

@@ -1,9 +1,10 @@
-"""Estimates the commands that exports and their journal send, which some providers bill."""
+"""Estimates the commands and requests that exports and their journal send."""
 
-from msgspec import Struct
-
+from sturdis.archive.cost import Cost, Estimate
 from sturdis.exports.journal.census import COUNT_SECONDS
-from sturdis.exports.journal.recorder import BILLED, USUAL
+from sturdis.exports.journal.recorder import BILLED, USUAL, Pace
+from sturdis.exports.journal.segments import HEARTBEAT_SECONDS
+from sturdis.exports.journal.uploader import SEGMENT_SECONDS
 from sturdis.exports.records import QueueState, Record
 from sturdis.jobs.waiting import BLOCK_MS
 
@@ -26,14 +27,22 @@ OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
 OF_READ_QUEUE, OF_LOOKED_QUEUE = 3, 2
 """Commands per read for each busy queue, and per poll for each queue of a busy master."""
 
+OF_EXPORT, UPLOADS_OF_EXPORT = 14, 2
+"""Requests to the store for each export, without those for the journal."""
 
-class Cost(Struct, frozen=True):
-    """The estimated number of commands per day."""
+OF_SEGMENT = 3
+"""A segment is uploaded, read for the next export, and removed."""
 
-    idle: int
-    """If no job changes."""
-    busy: int
-    """If every queue changes between any two exports, without the commands for those jobs."""
+
+def estimate(full: Record) -> Estimate:
+    """Estimate the commands and requests per day from the record of a full export."""
+    exports, pace = DAY_MS / max(1, full.next_ms - full.time_ms), _pace(full)
+    idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
+    busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
+    of_segment = OF_SEGMENT + bool(_of_bull(full))  # Bull's are read once more
+    requests = (OF_EXPORT * exports + of_segment * segments for segments in (idle, busy))
+    uploads = (UPLOADS_OF_EXPORT * exports + segments for segments in (idle, busy))
+    return Estimate(of_a_day(full), Cost.of(*requests), Cost.of(*uploads))
 
 
 def of_a_day(full: Record) -> Cost:
@@ -46,14 +55,13 @@ def of_a_day(full: Record) -> Cost:
 
     journal = _of_journal(full)
 
-    def total(of_queue: int, of_jobs: float, of_journal: int) -> int:
+    def total(of_queue: int, of_jobs: float, of_journal: int) -> float:
         incremental = fixed + of_queue * (len(full.queues) - len(eventless)) + of_jobs
         per_export = min(full.commands, incremental)
-        commands = full_exports * full.commands + (exports - full_exports) * per_export + of_journal
-        return int(float(f"{commands:.2g}"))  # two significant digits
+        return full_exports * full.commands + (exports - full_exports) * per_export + of_journal
 
     # Keys and ids are listed some thousands at a time.
-    return Cost(
+    return Cost.of(
         total(OF_IDLE_QUEUE, full.jobs / 10_000, journal.idle),
         total(OF_BUSY_QUEUE, full.jobs / 1_000, journal.busy),
     )
@@ -63,10 +71,14 @@ def _of_bull(record: Record) -> list[QueueState]:
     return [state for state in record.queues if not state.progress.last_event]
 
 
+def _pace(record: Record) -> Pace:
+    return BILLED if record.journal_ms > USUAL.window_ms else USUAL
+
+
 def _of_journal(record: Record) -> Cost:
     if not record.is_journaled:
         return Cost(0, 0)
-    pace, day = BILLED if record.journal_ms > USUAL.window_ms else USUAL, DAY_MS / 1000
+    pace, day = _pace(record), DAY_MS / 1000
     polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
     of_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)

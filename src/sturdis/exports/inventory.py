@@ -12,30 +12,34 @@ from contextlib import contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.archive import segments
+from sturdis import units
+from sturdis.archive import lease, segments
 from sturdis.archive.advice import Advice
+from sturdis.archive.faults import Fault
 from sturdis.archive.layout import Proof, shown_time
+from sturdis.archive.lease import ArchiverRecord
 from sturdis.archive.loss import losses as lost_jobs
 from sturdis.archive.prune import Expired, unreadable
 from sturdis.archive.stores import encryption, key_periods
-from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.store import ExistsError, Store, exists
-from sturdis.archive.writer import lease
-from sturdis.archive.writer.lease import ArchiverRecord
 from sturdis.errors import ArchiveError
-from sturdis.exports import live, losses, records, retention, storage
+from sturdis.exports import records, retention, storage
+from sturdis.exports.comparison import Comparison, compare
 from sturdis.exports.journal import segments as journal
-from sturdis.exports.ledger import accidents
-from sturdis.exports.ledger.filing import Findings
-from sturdis.exports.records import ACCEPTED, DAMAGED, DATA, Listing, Loss, Record
-from sturdis.jobs import scripts
+from sturdis.exports.ledger.lag import Coverage
+from sturdis.exports.records import ACCEPTED, DAMAGED, DATA, Listing, Loss, MissedEvents, Record
 from sturdis.local import clock
 from sturdis.reach.reached import Reached
-from sturdis.redis.masters import Masters
-from sturdis.restore.run import temporary_folder
 
 NOTED_MS = 86_400_000
 """How long `status` keeps reporting a gap in the journal or an eviction."""
+
+JOINED_MS = 60_000
+"""Gaps that are at most this far apart are reported as one."""
+
+RESTART_MS = 30_000
+
+_EMPTY = Fault("empty", "no export is stored yet")
 
 GRACE_MS = 15_000
 """How long after its expected time an export counts as overdue."""
@@ -66,6 +70,12 @@ class Status(Struct, frozen=True):
     """Recent journal gaps and evictions, for which the backup may lack jobs."""
     lacking: Loss | None = None
     """Backed-up jobs missing from a different server, which may be a replacement."""
+    faults: tuple[Fault, ...] = ()
+    """The `problems` of the backup itself, with their codes."""
+    quiet: tuple[Loss, ...] = ()
+    coverage: Coverage = Coverage()
+    reported_ms: int = 0
+    """When the archiver last stored anything."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
@@ -133,7 +143,7 @@ def recording_damage(store: Store) -> Iterator[None]:
     try:
         yield
     except ArchiveError as error:
-        time_ms = records.time_of(error.what.partition(" ")[0])
+        time_ms = records.time_of(error.object_name)
         if error.code == "archive.damaged" and time_ms is not None:
             with suppress(ArchiveError):
                 _describe(store, storage.listing(store), time_ms, verify=True)
@@ -143,94 +153,89 @@ def recording_damage(store: Store) -> Iterator[None]:
 def status(store: Store, server: Reached | None = None, *, is_routine: bool = False) -> Status:
     """Check that the newest export is stored, is recent, and was taken from `server`.
 
-    Unless `is_routine` is set, also check that the server still has the backed-up jobs.
+    Unless `is_routine` is set, also compare the jobs of the store with those of the server.
 
     Raises:
         ArchiveError: `archive.store`.
         TargetError: Not all queues of the server can be read.
     """
     listing, proof = storage.listing(store), segments.last_proof(store)
-    if not listing.times:
-        return Status(None, proof, ("no export is stored yet",))
-    newest = _describe(store, listing, listing.times[-1])
-    problems, record = [*newest.problems], newest.record
-    if record is None:
-        return Status(None, proof, tuple(problems))
-    problems += _delays(record, listing)
-    recorded, missed = retention.recorded(record, listing), [*record.missed]
-    lacking, notes = None, list[str]()
-    if server is not None:
-        with (
-            server.link() as link,
-            scripts.allowed(link, f"{server.name} refuses to show its queues"),
-            Masters(link) as masters,
-        ):
-            paired = live.pair_with(masters, server.sentinels, record)
-            if paired.pairing.is_source:
-                if (db := record.server.db) not in (None, server.address.named_db):
-                    remarks = notes if server.address.named_db is None else problems
-                    remarks.append(f"the exports cover only database {db} of this server")
-                live.require_complete([*masters.failures.values()])
-                recent = Findings() if is_routine else _since(store, record, paired, problems)
-                checked = losses.with_returns(store, listing, record, paired)
-                known = replace(record, losses=recent.settle(checked, checked))
-                recorded = retention.recorded(known, listing, recent.losses)
-                missed += recent.missed
-            else:
-                problems.append(f"the exports are of {record.sources[0]}, not of this server")
-                if not is_routine:
-                    absent = _since(store, record, paired, []).losses
-                    lacking = next((loss for loss in absent if not loss.is_made_up), None)
-    unsettled = retention.undecided(recorded, listing)
+    newest = _describe(store, listing, listing.times[-1]) if listing.times else None
+    faults = [Fault("damaged", problem) for problem in newest.problems] if newest else [_EMPTY]
+    if newest is None or (record := newest.record) is None:
+        return Status(None, proof, tuple(fault.message for fault in faults), faults=tuple(faults))
     exporter = lease.read(store) or ArchiverRecord()
     target = exporter.target or "TARGET"
     hints = Advice.of(str(store), server) if server else Advice(str(store), target)
-    problems += _advised_problems(store, unsettled, proof, exporter, hints)
-    notes += [str(gap) for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS]
-    return Status(record, proof, tuple(problems), unsettled, hints, tuple(notes), lacking)
+    compared = Comparison(retention.recorded(record, listing))
+    if server is not None:
+        compared = compare(store, listing, record, server, is_routine=is_routine)
+    last_segments = journal.stored_since(store, record.time_ms)
+    last_ms = journal.time_of(max(last_segments, default="")) or 0
+    reported_ms = max(record.time_ms + record.took_ms, last_ms)
+    has_stopped = journal.has_stopped(store, last_segments)
+    delay = _delay(record, reported_ms, compared.coverage, has_stopped=has_stopped)
+    faults += (*filter(None, [delay]), *compared.faults, *_failures(record, proof, exporter, hints))
+    held = retention.undecided(compared.losses, listing)
+    problems = [fault.message for fault in faults]
+    alarms = (loss for loss in held if loss.is_major)
+    problems += (describe_loss(loss, store, hints.target, hints.options) for loss in alarms)
+    notes = (*compared.notes, *_recent_gaps((*record.missed, *compared.missed)))
+    return Status(
+        record, proof, tuple(problems), held, hints, notes, compared.lacking, tuple(faults),
+        retention.quiet_parts(compared.losses, listing), compared.coverage, reported_ms,
+    )  # fmt: skip
 
 
-def _advised_problems(
-    store: Store, held: Sequence[Loss], proof: Proof | None, exporter: ArchiverRecord, hints: Advice
-) -> Iterator[str]:
-    """Yield the major losses and the problems of the exporter, with what to type."""
-    for loss in (loss for loss in held if loss.is_major):
-        yield describe_loss(loss, store, hints.target, hints.options)
-    if exporter.unread:
-        yield f"not all jobs are backed up, since {exporter.unread}; raise maxmemory"
-    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
-        yield f"{unproven}; `{hints.archive('prove')}` tries it now"
-    if proof is not None and proof.differences:
-        yield f"the last test restore failed: {proof.differences[0]}"
-
-
-def _delays(newest: Record, listing: Listing) -> Iterator[str]:
+def _delay(
+    newest: Record, reported_ms: int, coverage: Coverage, *, has_stopped: bool
+) -> Fault | None:
+    """Return the strongest sign that new jobs are not being stored."""
     if is_overdue(newest, clock.now_ms()):
         due = shown_time(newest.time_ms + newest.window_ms)
-        yield f"the next export was due by {due}: `archive run --exports` stores none"
-    last_ms = max(newest.time_ms + newest.took_ms, _journal_end(listing))
-    if newest.is_journaled and journal.is_overdue(last_ms):
-        yield f"the journal ends at {shown_time(last_ms)}: no later job is stored"
+        message = f"the next export was due by {due}: `archive run --exports` stores none"
+        return Fault("no_archiver", message)
+    # A restart of the archiver takes a moment, which matters only if jobs arrive in it.
+    is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_MS
+    if (has_stopped and not is_restarting) or (
+        newest.is_journaled and journal.is_overdue(reported_ms)
+    ):
+        how = "the archiver was stopped" if has_stopped else "the journal ends"
+        return Fault("no_archiver", f"{how} at {shown_time(reported_ms)}: no later job is stored")
+    if late := [lag.queue.short for lag in coverage.lags if lag.is_late]:
+        message = f"the events of {units.listed(late, 3)} are not being stored"
+        return Fault("behind", f"{message}; see whether the archiver runs, and read its messages")
+    return None
 
 
-def _since(store: Store, newest: Record, server: live.Paired, problems: list[str]) -> Findings:
-    """Return the losses since the newest export. Damage in the store is added to `problems`."""
-    try:
-        with temporary_folder("status") as folder:
-            scratch = FolderStore(str(folder))
-            return accidents.until_now(store, newest, server, into=scratch)
-    except ArchiveError as error:
-        if error.code != "archive.damaged":
-            raise
-        problems.append(f"whether jobs are lost is unknown, since {error.what}")
-        return Findings()
+def _failures(
+    newest: Record, proof: Proof | None, exporter: ArchiverRecord, hints: Advice
+) -> Iterator[Fault]:
+    """Yield the exports and test restores that the archiver could not make, with what to type."""
+    if exporter.unread:
+        message = f"not all jobs are backed up, since {exporter.unread}; raise maxmemory"
+        yield Fault("behind", message)
+    if exporter.failure and exporter.failed_ms > newest.time_ms:
+        yield Fault("behind", f"the last export failed: {exporter.failure}")
+    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
+        yield Fault("unproven", f"{unproven}; `{hints.archive('prove')}` tries it now")
+    if proof is not None and proof.differences:
+        yield Fault("unproven", f"the last test restore failed: {proof.differences[0]}")
 
 
-def _journal_end(listing: Listing) -> int:
-    """Return when the last journal segment was stored; 0 if there is none."""
-    return max(
-        (journal.time_of(name) or 0 for name in journal.since(listing.sizes, 0)[-1:]), default=0
-    )
+def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
+    """Describe the gaps of the last day. Those of a queue that follow each other count as one."""
+    merged: list[MissedEvents] = []
+    latest: dict[object, int] = {}
+    for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS):
+        index = latest.get((gap.queue, gap.cause))
+        if index is not None and gap.since_ms - merged[index].until_ms < JOINED_MS:
+            before = merged[index]
+            merged[index] = replace(gap, since_ms=before.since_ms, keys=before.keys + gap.keys)
+        else:
+            latest[gap.queue, gap.cause] = len(merged)
+            merged.append(gap)
+    return map(str, merged)
 
 
 def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -> None:

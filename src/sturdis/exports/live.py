@@ -21,11 +21,9 @@ from sturdis.reach.reached import Reached
 from sturdis.redis import events, queues
 from sturdis.redis.client import Link, ask, info
 from sturdis.redis.masters import Masters
-from sturdis.replies import Command, Reply, count, number, parts, text
+from sturdis.replies import Command, Reply, calls, count, number, text
 
 _MARKS = MARKS.decode()
-
-_FLUSHES = ("cmdstat_flushall", "cmdstat_flushdb")
 
 _COUNTED = {**{state.part: state.count for state in STATES}, "repeat": "ZCARD", _MARKS: "HLEN"}
 """Keys whose sizes reveal eventless changes such as a drain, with the command for each size."""
@@ -165,15 +163,15 @@ def run_ids(masters: Masters) -> tuple[str, ...]:
 
 
 def counters(masters: Masters) -> Counters:
-    """Read the INFO counters that reveal a restart, a flush or an eviction."""
+    """Read the INFO counters that reveal a restart, a flush, an eviction or a clean."""
     stats, commands = infos(masters, "stats"), infos(masters, "commandstats")
-    evictions = flushes = None
+    evictions = flushes = removals = None
     if all("evicted_keys" in fields for fields in stats):
         evictions = sum(number(fields, "evicted_keys") for fields in stats)
     if all(commands):
-        lines = (fields.get(name, "") for fields in commands for name in _FLUSHES)
-        flushes = sum(number(parts(line), "calls") for line in lines)
-    return Counters(run_ids(masters), flushes, evictions)
+        flushes = sum(calls(fields, "flushall", "flushdb") for fields in commands)
+        removals = sum(calls(fields, "lrem", "lset") for fields in commands)
+    return Counters(run_ids(masters), flushes, evictions, removals)
 
 
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:

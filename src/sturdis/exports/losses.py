@@ -15,10 +15,10 @@ from sturdis.errors import ArchiveError
 from sturdis.exports import live, retention, storage
 from sturdis.exports.live import Paired
 from sturdis.exports.records import Listing, Loss, QueueState, Record, event_order
+from sturdis.jobs import history
 from sturdis.jobs.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
 from sturdis.redis import events, queues
 from sturdis.redis.client import ask
-from sturdis.replies import strings
 
 AT_ONCE = 500
 
@@ -49,7 +49,11 @@ def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator
     for name in names:
         with server.select(name) as (link, queue):
             # Some applications delete queues all day: read their files only after a restore.
-            if loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]:
+            if name in loss.quiet:
+                may_be_back = history.has_file(link, queue, loss.file)
+            else:
+                may_be_back = loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
+            if may_be_back:
                 for state in live.states(link, [queue]).values():
                     yield replace(state, db=name.db or 0)
 
@@ -153,34 +157,14 @@ class _Check:
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read once which jobs were restored from the export, and which have run since it."""
         if self._restored is None:
-            # An obliterate leaves the marks, so those of other files may be from before the loss.
-            file_suffix = b"@" + to_bytes(file)
-            fields = (
-                mark
-                for mark in self._fields()
-                if mark[0].endswith(file_suffix) or b"@" not in mark[0]
-            )
-            self._restored = set(self._marks.read(fields))
+            fields = history.marks_of_file(self._link, self._queue, file)
+            self._restored = set(self._marks.read(fields.items()))
             if since := self._since:
                 now, entry = self._live.progress, event_order(since)
                 is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
                 if is_complete and now.last_event:
                     self._ran = ended(events.read(self._link, self._queue, since, now.last_event))
         return self._restored
-
-    def _fields(self) -> Iterator[tuple[bytes, bytes]]:
-        cursor = b"0"
-        while True:
-            (reply,) = ask(
-                self._link, [("HSCAN", self._queue.key(MARKS), cursor, "COUNT", AT_ONCE)]
-            )
-            match reply:
-                case (bytes(cursor), page):
-                    words = strings(page)
-                    yield from zip(words[::2], words[1::2], strict=True)
-                    if cursor != b"0":
-                        continue
-            return
 
 
 former.forward(__name__)

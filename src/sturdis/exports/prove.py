@@ -15,10 +15,10 @@ from sturdis.exports.records import Record
 from sturdis.exports.taking import Checkpoint
 from sturdis.jobs.export_format import ORPHANED
 from sturdis.local import binaries, clock
+from sturdis.local.temporary import temporary_folder
 from sturdis.queues import restore
 from sturdis.redis import queues
 from sturdis.redis.client import Link
-from sturdis.restore.run import temporary_folder
 
 ANY_RELEASE = 5
 """The BullMQ version assumed for queues that record none. It affects only the order of jobs."""

@@ -15,6 +15,7 @@ from sturdis.archive import layout
 from sturdis.archive.loss import losses
 from sturdis.archive.pairing import Server
 from sturdis.bullmq import events
+from sturdis.bullmq.expectations import Expectations
 from sturdis.bullmq.queues import Queue
 
 VERSION = formats.FIRST
@@ -43,6 +44,7 @@ class Progress(Struct, frozen=True):
     first_event: str = ""
     """The id of the oldest event; empty if the stream is empty."""
     last_event: str = ""
+    """The id of the last event, even if that was trimmed."""
     events_added: int | None = None
     """The stream's `entries-added`; None if the server does not report it."""
     is_untrimmed: bool = False
@@ -93,13 +95,17 @@ class Loss(Struct, frozen=True):
     back: tuple[Queue, ...] = ()
     """The queues whose jobs have been restored."""
     is_finished: bool = False
-    """Whether all the jobs were completed."""
+    """Whether it raises no alarm and pins nothing. In early releases: all jobs had completed."""
     is_partly_accepted: bool = False
-    """Whether the loss was accepted for some other queues."""
+    """Whether some other queues of the loss were accepted, or are quiet."""
     kind: str = ""
     """The likely accident, such as `flush` or `drain`; empty if unknown."""
     noticed_ms: int = 0
     """When it was noticed; 0 if not recorded. It happened between `export_ms` and then."""
+    quiet: tuple[Queue, ...] = ()
+    """The queues that raise no alarm: their jobs had failed, or went in the course of work."""
+    file: str = ""
+    """The id of the file with its jobs, which a restore records on the server."""
 
     def __str__(self) -> str:
         names = units.listed([queue.short for queue in self.queues], 5)
@@ -168,6 +174,11 @@ class Counters(Struct, frozen=True):
     run_ids: tuple[str, ...] = ()
     flushes: int | None = None
     evictions: int | None = None
+    removals: int | None = None
+
+    def removals_since(self, before: "Counters") -> int | None:
+        """Return the calls of LREM and LSET since an earlier reading."""
+        return self._growth(before, before.removals, self.removals)
 
     def flushes_since(self, before: "Counters") -> int | None:
         """Return the calls of FLUSHALL and FLUSHDB since an earlier reading."""
@@ -211,7 +222,8 @@ class Record(Struct, frozen=True, kw_only=True):
     """About how many commands the export sent; 0 in records of earlier releases."""
     flushes: int | None = None
     evictions: int | None = None
-    """The server's totals of flushes and evicted keys; None if it does not report them."""
+    removals: int | None = None
+    """The server's totals, as in `Counters`; None if it does not report them."""
     journal_ms: int = 0
     """The longest delay until the journal has a new job; 0 if there is no journal."""
     compared_since_ms: int | None = None
@@ -239,7 +251,7 @@ class Record(Struct, frozen=True, kw_only=True):
     @property
     def counters(self) -> Counters:
         """The server's INFO counters at this export."""
-        return Counters(self.run_ids, self.flushes, self.evictions)
+        return Counters(self.run_ids, self.flushes, self.evictions, self.removals)
 
     @property
     def is_journaled(self) -> bool:
@@ -268,6 +280,8 @@ class Listing(Struct, frozen=True):
     sizes: Mapping[str, int]
     times: tuple[int, ...]
     """The times of the complete exports, oldest first."""
+    expected: Expectations = Expectations()
+    """What the archiver was told about queues that are drained on purpose."""
 
     @classmethod
     def of(cls, objects: Iterable[tuple[str, int]]) -> "Listing":

@@ -1,7 +1,8 @@
 """Decides which losses keep their jobs in the store, and which objects may be pruned.
 
-A loss is major if jobs were certainly lost, and minor if they may have been removed on purpose. It
-is accepted once the user has declared it intended. A record is an export's metadata.
+A loss is major if jobs were certainly lost, and minor if they may have been removed on purpose. A
+quiet one is ordinary use: it can be restored, but raises no alarm and keeps nothing. A loss is
+accepted once the user has declared it intended. A record is an export's metadata.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -23,8 +24,8 @@ from sturdis.exports.records import (
     time_of,
 )
 
-MINOR_LOSSES = 50
-"""How many minor losses are remembered. Some applications delete queues all day."""
+MINOR_LOSSES, QUIET_LOSSES = 50, 20
+"""How many such losses are remembered. Some applications delete queues all day."""
 
 
 def was_deleted(before: Progress, after: Progress) -> bool:
@@ -41,12 +42,24 @@ def was_deleted(before: Progress, after: Progress) -> bool:
 def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tuple[Loss, ...]:
     """Return a record's unaccepted losses whose jobs are still stored, plus `later` ones."""
     losses = [
-        replace(loss, is_made_up=not missing(loss, listing))
+        classified(loss, listing)
         for loss in (*filter(listing.holds, record.losses), *later)
         if not listing.has(loss.export_ms, ACCEPTED)
     ]
-    minor = [loss for loss in losses if not loss.is_major]
-    return tuple(loss for loss in losses if loss.is_major or loss in minor[-MINOR_LOSSES:])
+    minor = [loss for loss in losses if not (loss.is_major or loss.is_finished)]
+    quiet = [loss for loss in losses if loss.is_finished]
+    remembered = (*minor[-MINOR_LOSSES:], *quiet[-QUIET_LOSSES:])
+    return tuple(loss for loss in losses if loss.is_major or loss in remembered)
+
+
+def classified(loss: Loss, listing: Listing) -> Loss:
+    """Return a loss that is quiet if none of its missing queues raises an alarm."""
+    intended = (queue for queue in loss.queues if listing.expected.excuses(loss.kind, queue))
+    quiet, queues = tuple(dict.fromkeys((*loss.quiet, *intended))), missing(loss, listing)
+    loss = replace(loss, quiet=quiet, is_made_up=not queues)
+    if queues and {*queues} <= {*quiet}:
+        return replace(loss, is_major=False, is_finished=True)
+    return loss
 
 
 def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
@@ -61,11 +74,22 @@ def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
 
 def undecided(found: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
     """Return the losses whose exports are never pruned, each with only its missing queues."""
-    return tuple(
-        narrowed(loss, queues, listing)
-        for loss in found
-        if (queues := missing(loss, listing)) and (loss.is_major or not loss.is_finished)
-    )
+    losses = []
+    for loss in found:
+        queues = {*missing(loss, listing)} - {*loss.quiet}
+        if queues and (loss.is_major or not loss.is_finished):
+            losses.append(narrowed(loss, queues, listing))
+    return tuple(losses)
+
+
+def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
+    """Return what can be restored of some losses, but raises no alarm."""
+    parts = []
+    for loss in losses:
+        queues = {*missing(loss, listing)} & {*loss.quiet}
+        if queues:
+            parts.append(replace(narrowed(loss, queues, listing), is_major=False))
+    return tuple(parts)
 
 
 def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
@@ -79,9 +103,8 @@ def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
         queues=tuple(queue for queue in loss.queues if queue in wanted),
         jobs=sum(counts) or loss.jobs,
         counts=counts,
-        is_partly_accepted=any(
-            listing.has(loss.export_ms, acceptance(queue)) for queue in loss.queues
-        ),
+        is_partly_accepted=bool(loss.quiet)
+        or any(listing.has(loss.export_ms, acceptance(queue)) for queue in loss.queues),
     )
 
 

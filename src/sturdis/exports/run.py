@@ -6,7 +6,7 @@ The journal is the log of job changes between two exports, built from BullMQ's e
 import math
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from threading import Event
@@ -14,12 +14,11 @@ from threading import Event
 from msgspec import Struct
 
 from sturdis import providers, units
-from sturdis.archive import notices
+from sturdis.archive import notices, schedule
 from sturdis.archive.advice import Advice
+from sturdis.archive.lease import Lease
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import schedule
-from sturdis.archive.writer.lease import Lease
 from sturdis.archive.writer.maintenance import DAY_SECONDS, RETRY_SECONDS, Policy
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.exports import inventory, prove, taking
@@ -93,6 +92,8 @@ class Exporter:
         adopt: Whether the server has replaced the one that was exported there.
         maintenance: When to prove and prune; None disables both.
         full_every: Seconds between two exports that read every job; None uses the default.
+        thrifty: Whether to read and store less often; None: if the provider bills commands.
+        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
     """
 
     def __init__(
@@ -105,8 +106,11 @@ class Exporter:
         adopt: bool = False,
         maintenance: Policy | None = None,
         full_every: float | None = None,
+        thrifty: bool | None = None,
+        expect: Sequence[str] = (),
     ) -> None:
-        is_billed = self._is_billed = providers.bills_commands(server.address)
+        is_billed = providers.bills_commands(server.address) if thrifty is None else thrifty
+        self._is_billed = is_billed
         if full_every is None:
             full_every = FULL_EVERY_IF_BILLED if is_billed else FULL_EVERY
         self._usual_every = JOURNALED_EVERY_IF_BILLED if is_billed else JOURNALED_EVERY
@@ -123,7 +127,7 @@ class Exporter:
         self._proof: notices.Proven | None = None
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
-        self._lease = Lease(store, warn=notify)
+        self._lease = Lease(store, warn=notify, expect=expect)
         """Used only to publish problems to `status`. Two exporters do not conflict."""
 
     @property
@@ -145,6 +149,7 @@ class Exporter:
 
     def _export_until(self, stop: Event) -> None:
         while not stop.is_set():
+            self._journal.require_running()
             began = time.monotonic()
             if not self._journal.restore_seen.is_set():
                 self._start_times.append(began)
@@ -163,6 +168,8 @@ class Exporter:
                     self._lease.record_unread(error.what)  # the journal saves all other jobs
                 elif self._newest is None or error.code in FATAL:
                     raise
+                elif error.code not in schedule.TRANSIENT:
+                    self._lease.record_failure(f"{error.what}: {error.why}")
                 self._failing_since = self._failing_since or began
                 self._notify(notices.Interrupted(error.what, error.why))
                 stop.wait(max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began))
@@ -176,6 +183,7 @@ class Exporter:
             else earliest
         )
         while True:
+            self._journal.require_running()
             due = began + self._every
             if self._journal.restore_seen.is_set():
                 due = earliest
@@ -185,10 +193,10 @@ class Exporter:
             if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
                 return
 
-    def samples(self) -> list[Sample]:
-        """Return the archive's metrics; any thread may call this."""
+    def is_healthy(self) -> bool:
+        """Return whether the backup is current and holds no loss; any thread may call this."""
         newest, proof = self._newest, self._proof.proof if self._proof else None
-        is_healthy = (
+        return (
             newest is not None
             and self._failing_since is None
             and self._journal.is_healthy
@@ -197,7 +205,11 @@ class Exporter:
             and not (proof and proof.differences)
             and not ((proofs := self._lease.proofs) and proofs.failure)
         )
-        samples = [ARCHIVE_HEALTHY(int(is_healthy))]
+
+    def samples(self) -> list[Sample]:
+        """Return the archive's metrics; any thread may call this."""
+        newest, proof = self._newest, self._proof.proof if self._proof else None
+        samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]
         if newest is not None:
             samples.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
         if proof is not None and not proof.differences:

@@ -12,9 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from sturdis import formats, units
-from sturdis.archive import layout, segments
+from sturdis.archive import layout, lease, segments
 from sturdis.archive.layout import EXPORTS_MARKER
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores import store as stores
@@ -84,9 +85,8 @@ def openable(store: Store, found: Listing) -> Listing:
         ArchiveError: `archive.key`: the current key is not among them.
     """
     encryption.require_current_key(store)
-    return Listing.of(
-        entry for entry in found.sizes.items() if not encryption.locked(store, entry[0])
-    )
+    objects = (entry for entry in found.sizes.items() if not encryption.locked(store, entry[0]))
+    return replace(Listing.of(objects), expected=found.expected)
 
 
 def listing_for(store: Store, record: Record) -> Listing | None:
@@ -111,7 +111,7 @@ def _readable(store: Store, objects: Listing) -> Listing:
     formats.require_readable(str(store), marker, key_periods.known_format(marker))
     if formats.version_of(marker) == key_periods.ENCRYPTED:
         encryption.require_key(store, EXPORTS_MARKER, marker)
-    return objects
+    return replace(objects, expected=lease.expected(store))
 
 
 def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:

@@ -29,13 +29,13 @@ from sturdis.jobs import discovery, restore_file, scripts
 from sturdis.jobs.export_file import ExportFile
 from sturdis.jobs.export_format import Source
 from sturdis.local import clock
+from sturdis.local.temporary import temporary_folder
 from sturdis.queues import export_run
 from sturdis.queues.export_jobs import Tally
 from sturdis.reach.reached import Reached
 from sturdis.redis import client, queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
-from sturdis.restore.run import temporary_folder
 
 ATTEMPTS = 3
 """An export starts again if a queue is deleted while it is read."""
@@ -286,8 +286,18 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
         now[snapshot.queue] = Sighting(
             states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
         )
+    published = baseline.published
+    if any(_was_deleted(sighting, now.get(queue)) for queue, sighting in before.items()):
+        # After a flush, new jobs of Bull soon have the ids, states and counter of the old ones.
+        stale = published.keys() - idle
+        published = {queue: jobs for queue, jobs in published.items() if queue in idle}
+        with_events = {queue: with_events[queue] for queue in with_events.keys() - stale}
     in_order = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
-    return Changes({queue: now[queue] for queue in in_order}, with_events, idle, baseline.published)
+    return Changes({queue: now[queue] for queue in in_order}, with_events, idle, published)
+
+
+def _was_deleted(before: Sighting, now: Sighting | None) -> bool:
+    return now is None or retention.was_deleted(before.state.progress, now.state.progress)
 
 
 def _write(

@@ -20,6 +20,7 @@ from sturdis.jobs import restore_file, rules
 from sturdis.jobs.export_format import JobLine, to_bytes, to_text
 from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
 from sturdis.jobs.restore.conflicts import Conflict, JobKey
+from sturdis.local.temporary import temporary_folder
 from sturdis.queues.undo_file import Export
 from sturdis.recover import choice, events, exports, missing, stream
 from sturdis.recover.outcomes import Options, Outcome
@@ -27,7 +28,6 @@ from sturdis.recover.replay import Scratch
 from sturdis.redis.client import Link
 from sturdis.restore import plan
 from sturdis.restore.fetching import Tell
-from sturdis.restore.run import temporary_folder
 
 EXAMPLES, PAGE = 8, 500
 

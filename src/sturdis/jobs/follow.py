@@ -64,6 +64,8 @@ class Follower(AbstractContextManager["Follower"]):
         self.cursors: dict[Queue, str] = {}
         """The id of the last event read from each stream; empty if the stream had none."""
         self._unverified: set[Queue] = set()
+        self.emptied: set[Queue] = set()
+        """The streams that were trimmed to nothing. Only `verify` shows their later events."""
         self._published: dict[Queue, str | None] = {}
         """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}
@@ -97,6 +99,7 @@ class Follower(AbstractContextManager["Follower"]):
         """Stop following a queue."""
         self.cursors.pop(queue, None)
         self._published.pop(queue, None)
+        self.emptied.discard(queue)
 
     def verify(self, names: Collection[Queue] | None = None) -> None:
         """Have the next read look for gaps in these streams, or in all, even without new events.
@@ -206,12 +209,16 @@ class Follower(AbstractContextManager["Follower"]):
 
     def _batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
         cursor = self.cursors[queue]
+        self.emptied.discard(queue)
         if entries and entries[0].id == cursor:
             return Batch(queue, entries[1:], cursor=entries[-1].id)
-        if not (entries or cursor):
-            return Batch(queue, ())
         extent = events.extent(link, queue)
         gap = extent.break_after(cursor)
+        if extent.last and not (entries or extent.first):  # it was trimmed to nothing
+            self.emptied.add(queue)
+            return Batch(queue, (), "" if extent.last == cursor else gap, extent.last)
+        if not (entries or cursor):
+            return Batch(queue, ())
         if entries:
             is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(link, queue, extent))
             return Batch(queue, entries, "" if is_whole else gap, entries[-1].id)

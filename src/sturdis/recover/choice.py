@@ -11,7 +11,7 @@ from itertools import chain, islice, pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis import former, units
+from sturdis import former
 from sturdis.address import Sentinels
 from sturdis.archive.layout import shown_time
 from sturdis.archive.pairing import Pairing
@@ -24,8 +24,10 @@ from sturdis.exports.journal import segments
 from sturdis.exports.ledger import accidents
 from sturdis.exports.ledger.filing import Findings, Later
 from sturdis.exports.records import ACCEPTED, Listing, Loss, QueueState, Record, acceptance
+from sturdis.recover import selection
 from sturdis.recover.exports import Part
 from sturdis.recover.outcomes import OtherAccident
+from sturdis.recover.selection import Candidate, Selection
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore import plan
@@ -35,55 +37,6 @@ DRAINING = ("drain", "clean")
 
 SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
 """Limits of the search for unrecorded accidents when the user gives no time."""
-
-SHOWN = 5
-"""The most accidents that an error lists."""
-
-_DELETION = "deletion"
-"""The kind for losses recorded by an earlier release, which did not identify the cause."""
-
-_FITTING = {
-    "flush": (("flush", "restart", _DELETION), ("obliterate",)),
-    "obliterate": (("obliterate", _DELETION), ("flush", "restart")),
-    "drain": (("drain",), ("eviction", "")),
-    "clean": (("clean",), ("",)),
-    "del": (("del", "eviction"), ("drain", "obliterate", _DELETION, "")),
-}
-"""For each `before:KIND`, the matching accident kinds, then those it may be recorded as."""
-
-
-class Candidate(Struct, frozen=True):
-    """An accident that has hit some of the chosen queues."""
-
-    time_ms: int
-    """The time that identifies the accident, like `Loss.export_ms`."""
-    unfinished: int = 0
-    finished: int = 0
-    """How many unfinished and finished jobs it took from those queues."""
-    is_deletion: bool = False
-    """Whether it is recorded as a loss."""
-    is_major: bool = False
-    is_open: bool = False
-    """Whether that loss is neither undone nor accepted."""
-    is_accepted: bool = False
-    kind: str = ""
-    base_ms: int = 0
-    noticed_ms: int = 0
-    part: Part | None = None
-
-    @property
-    def is_certain(self) -> bool:
-        """Whether its jobs are known not to have run, nor to have been removed one by one."""
-        return self.kind not in ("", "remove")
-
-    @property
-    def what(self) -> str:
-        """The accident's kind and number of jobs, for messages."""
-        jobs = units.counted(self.unfinished + self.finished, "job")
-        return f"{self.kind or 'unexplained'}: brings back {jobs}"
-
-    def __str__(self) -> str:
-        return f"{shown_time(self.time_ms)} ({self.what})"
 
 
 class Choice(Struct, frozen=True):
@@ -131,9 +84,17 @@ class Chooser:
             why = "they are not taken by replication"
             raise _not_in_store(self._store, "exports have no positions", why)
         if isinstance(wanted, plan.AtTime):
-            return replace(self._after(wanted.time_ms, only=only), since_ms=wanted.time_ms)
+            return _choice(self._after(wanted.time_ms, only=only), wanted.time_ms)
         kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
-        return self._single("" if isinstance(wanted, plan.Latest) else kind)
+        return _choice(self._single("" if isinstance(wanted, plan.Latest) else kind))
+
+    def part_of(self, loss: Loss) -> Part:
+        """Return the file of an open loss, with the queues that are still missing."""
+        for accident in self._candidates(loss.export_ms, is_searching=False):
+            if accident.time_ms == loss.export_ms and (part := accident.part):
+                missing = [state for state in part.queues if state.name in loss.queues]
+                return replace(part, queues=missing)
+        return Part(storage.record_of(self._store, loss), ())  # it is of another database
 
     def last_before(self, time_ms: int) -> int | None:
         """Return the start time of the last export complete at `time_ms`; None if none was."""
@@ -145,86 +106,31 @@ class Chooser:
                     return begun
         return None
 
-    def _after(self, time_ms: int, *, only: bool) -> Choice:
-        base_ms = self.last_before(time_ms)
-        candidates = self._candidates(base_ms or 0)
-        named = [
-            accident
-            for accident in candidates
-            if accident.time_ms == time_ms and accident.is_deletion
-        ]
-        is_point = bool(named) or time_ms in self.listing.times
-        later = [
-            candidate
-            for candidate in candidates
-            if (candidate.time_ms >= time_ms if is_point else candidate.noticed_ms > time_ms)
-        ]
-        if base_ms is None and not later:
+    def _after(self, time_ms: int, *, only: bool) -> Selection:
+        base_ms, is_export = self.last_before(time_ms), time_ms in self.listing.times
+        later = selection.all_after(
+            self._candidates(base_ms or 0), time_ms, is_export=is_export,
+            names_queues=bool(self._names),
+        )  # fmt: skip
+        if base_ms is None and not later.chosen:
+            what = f"no export was complete at {shown_time(time_ms)}"
             why = f"the oldest began at {shown_time(self.listing.times[0])}"
-            raise _not_in_store(
-                self._store, f"no export was complete at {shown_time(time_ms)}", why
-            )
-        later = [
-            accident for accident in later if not accident.is_accepted or accident in named
-        ] or later
-        certain = [accident for accident in later if accident.is_certain]
-        if not named and not certain and self._names:
-            named = [accident for accident in later if not accident.kind][:1]
-        if not (only and (named or certain)):
-            return _choice(later, named)
-        first = (named or certain)[0]
-        doubtful = [
-            accident
-            for accident in later
-            if not accident.is_certain and accident.base_ms <= first.base_ms
-        ]
-        not_undone = [
-            accident for accident in self._candidates(None, is_searching=False) if accident.is_open
-        ]
-        not_undone += [
-            accident for accident in certain if accident.is_open or accident.kind == "clean"
-        ]
-        by_time = {
-            accident.time_ms: accident
-            for accident in not_undone
-            if accident.time_ms != first.time_ms
-        }
-        remaining = [by_time[time_ms] for time_ms in sorted(by_time)]
-        return _choice(
-            [first, *(accident for accident in doubtful if accident is not first)], named, remaining
-        )
+            raise _not_in_store(self._store, what, why)
+        if only:
+            return selection.only_first(later, self._candidates(None, is_searching=False))
+        return later
 
-    def _single(self, kind: str) -> Choice:
-        candidates = self._candidates(None, is_searching=kind in (*DRAINING, "del"))
-        fitting = _fitting(candidates, kind)
-        if not any(accident.is_open for accident in fitting) and kind not in (*DRAINING, "del"):
+    def _single(self, kind: str) -> Selection:
+        # Earlier releases recorded only deleted queues, and a search for the rest takes long.
+        is_searching = kind in (*DRAINING, "del")
+        candidates = self._candidates(None, is_searching=is_searching)
+        has_open = any(accident.is_open for accident in selection.fitting(candidates, kind))
+        if not (is_searching or has_open):
             candidates = self._candidates(None)
-            fitting = _fitting(candidates, kind)
-        if not fitting:
-            what = f"no {kind or 'accident'} was found, so nothing was restored"
-            raise _not_in_store(self._store, what, self._searched())
-        unsettled = [
-            accident for accident in fitting if accident.is_open or accident.kind == "clean"
-        ]
-        if kind == "flush" or not (kind or self._names):
-            chosen = fitting[-1]  # even if it is undone: the same command must not undo another
-        elif len(unsettled) > 1:
-            raise _several_fit(unsettled)
-        else:
-            chosen = (unsettled or fitting)[-1]
-        doubtful = [
-            accident
-            for accident in candidates
-            if not accident.is_certain
-            and accident.base_ms == chosen.base_ms
-            and accident is not chosen
-        ]
-        remaining = [
-            accident
-            for accident in candidates
-            if accident.is_open and accident.is_certain and accident is not chosen
-        ]
-        return _choice([chosen, *doubtful], [chosen] if self._names or kind else [], remaining)
+        if selected := selection.single(candidates, kind, names_queues=bool(self._names)):
+            return selected
+        what = f"no {kind or 'accident'} was found, so nothing was restored"
+        raise _not_in_store(self._store, what, self._searched())
 
     def _searched(self) -> str:
         since = shown_time(self._unsearched_ms or self.listing.times[0])
@@ -323,7 +229,9 @@ class Chooser:
         following = next(storage.newest_first(self._store, later), None)
         states = [state for state in self._matching(record) if state.name in hit]
         part = Part(record, states, following)
-        return self._candidate(part, loss, _DELETION, loss.export_ms, max(later, default=0))
+        return self._candidate(
+            part, loss, selection.DELETION, loss.export_ms, max(later, default=0)
+        )
 
     def _candidate(
         self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
@@ -335,14 +243,16 @@ class Chooser:
             part = replace(
                 part, queues=[state for state in part.queues if state.name not in accepted]
             )
-        is_loss = loss is not None and not names.isdisjoint(loss.queues)
+        loss = loss and retention.classified(loss, self.listing)
+        quiet = names & {*loss.quiet} if loss else set()
+        lost = (names & {*loss.queues}) - quiet if loss else set()
         missing = retention.missing(loss, self.listing) if loss and not is_accepted else ()
         open_jobs = sum(unfinished(state.counts) for state in part.queues)
         return Candidate(
             time_ms, open_jobs, sum(state.jobs for state in part.queues) - open_jobs,
-            is_deletion=is_loss, is_major=bool(loss and is_loss and loss.is_major),
-            is_open=not names.isdisjoint(missing), is_accepted=is_accepted, kind=kind,
-            base_ms=base_ms, noticed_ms=noticed_ms,
+            is_deletion=bool(lost), is_major=bool(loss and lost and loss.is_major),
+            is_open=not lost.isdisjoint(missing), is_quiet=bool(quiet), is_accepted=is_accepted,
+            kind=kind, base_ms=base_ms, noticed_ms=noticed_ms,
             part=replace(part, undone=frozenset(loss.back if loss and not part.store else ())),
         )  # fmt: skip
 
@@ -382,46 +292,17 @@ class Chooser:
         return candidates
 
 
-def _fitting(candidates: Sequence[Candidate], kind: str) -> list[Candidate]:
-    """Return the accidents that best match a `before:` kind; with no kind, the worst ones."""
-    unaccepted = [candidate for candidate in candidates if not candidate.is_accepted]
-    for pool in (unaccepted, candidates):
-        if kind:
-            groups = [
-                [accident for accident in pool if accident.kind in kinds]
-                for kinds in _FITTING[kind]
-            ]
-            groups = [[accident for accident in groups[0] if accident.is_deletion], *groups]
-        else:
-            groups = [
-                [accident for accident in pool if accident.is_major or accident.kind == _DELETION],
-                [accident for accident in pool if accident.is_deletion],
-                [
-                    accident
-                    for accident in pool
-                    if accident.unfinished and accident.kind != "remove"
-                ],
-                [*pool],
-            ]
-        if best := next(filter(None, groups), None):
-            return best
-    return []
-
-
-def _choice(
-    chosen: Sequence[Candidate], named: Sequence[Candidate], others: Sequence[Candidate] = ()
-) -> Choice:
-    named_times = {candidate.time_ms for candidate in named}
+def _choice(selected: Selection, since_ms: int | None = None) -> Choice:
     parts = [
-        replace(candidate.part, is_named=candidate.time_ms in named_times)
-        for candidate in sorted(chosen, key=lambda candidate: -candidate.time_ms)
+        replace(candidate.part, is_named=candidate is selected.named)
+        for candidate in sorted(selected.chosen, key=lambda candidate: -candidate.time_ms)
         if candidate.part
     ]
     not_undone = [
         OtherAccident(accident.noticed_ms, accident.what, shown_time(accident.time_ms))
-        for accident in others
+        for accident in selected.left
     ]
-    return Choice(parts, not_undone)
+    return Choice(parts, not_undone, since_ms)
 
 
 def require_listing(store: Store) -> Listing:
@@ -443,18 +324,6 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
         if number == 0:
             journal = segments.read(store, segments.since(listing.sizes, record.time_ms))
             yield {block.name for segment in journal for block in segment.blocks}
-
-
-def _several_fit(candidates: Sequence[Candidate]) -> ArchiveError:
-    newest_first = sorted(candidates, key=lambda accident: -accident.time_ms)
-    points = [*dict.fromkeys(shown_time(accident.time_ms) for accident in newest_first)]
-    options = "".join(f"\n--to {point} --only" for point in points[:SHOWN])
-    return ArchiveError(
-        "archive.moment",
-        "several accidents fit, so nothing was restored",
-        why=f"they are: {units.listed([*map(str, newest_first)], SHOWN)}",
-        do=f"run the command again with one of these, in place of any other --to:{options}",
-    )
 
 
 def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:

@@ -4,6 +4,7 @@ They come from an accident's file, or from an export if an earlier release found
 the live server has again are left out. See docs/backup-reference.md#exports.
 """
 
+import shutil
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq import layout
 from sturdis.bullmq.queues import FINISHED, Queue
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, OutputError
 from sturdis.exports import storage
 from sturdis.exports.records import QueueState, Record
 from sturdis.jobs import restore_file, rules
@@ -36,13 +37,13 @@ from sturdis.jobs.restore.conflicts import Conflict
 from sturdis.jobs.restore.destination import Destination
 from sturdis.jobs.restore_file import queue_of
 from sturdis.jobs.spill import spill
+from sturdis.local.temporary import temporary_folder
 from sturdis.recover import events, pauses
 from sturdis.recover.events import Events
 from sturdis.recover.outcomes import Options, Outcome
 from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
-from sturdis.restore.run import temporary_folder
 
 SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
 """The verdict on each job that is not simply restored, by the job's offset in the file."""
@@ -138,6 +139,21 @@ def find(
         # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
         storage.write_file(path, (chunk for file in reversed(written) for chunk in _chunks(file)))
     return [*outcomes.values()]
+
+
+def save(source: Path, path: Path) -> None:
+    """Copy a file that `find` has written to a new one, which only its user can read.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    try:
+        path.touch(0o600, exist_ok=False)
+        shutil.copyfile(source, path)
+    except OSError as error:
+        what, why = f"{path} cannot be written", error.strerror or str(error)
+        do = "name another file with --export FILE"
+        raise OutputError("output.file", what, why=why, do=do) from error
 
 
 def _fetch(store: Store, record: Record, folder: Path) -> Path:
@@ -293,6 +309,7 @@ class _Comparison:
         self._outcomes[name].count(job.id, fate)
         if fate in rules.RESTORED:
             self._outcomes[name].has_repeats |= verdict == "before"
+            self._outcomes[name].files.add(job.file)
             job = rules.returning(job, fate, self._events[name].evidence.now_ms)
             self._outcomes[name].deduplicated += "deid" in job.fields and job.state not in FINISHED
         if was_listed:  # the job that was ahead of it may be left out

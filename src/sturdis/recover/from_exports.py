@@ -13,10 +13,11 @@ from sturdis import units
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.store import Store
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, queue_values
 from sturdis.exports import storage
 from sturdis.jobs.releases import BULL
 from sturdis.local import clock
+from sturdis.local.temporary import temporary_folder
 from sturdis.reach.reached import Reached
 from sturdis.recover import choice, exports, names
 from sturdis.recover.outcomes import (
@@ -24,12 +25,10 @@ from sturdis.recover.outcomes import (
     Found,
     Request,
     left_out,
-    queue_values,
 )
 from sturdis.redis.client import Link
 from sturdis.restore import points, times
 from sturdis.restore.fetching import Tell
-from sturdis.restore.run import temporary_folder
 
 
 @dataclass(frozen=True)

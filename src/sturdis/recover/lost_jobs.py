@@ -81,6 +81,7 @@ class LostJobs:
         common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
         empty = JobLine(state="", id="", fields={}, place="", **common)
         ahead = self._jobs_ahead()
+        self.outcome.files.add(file)
         for loss in sorted(self.restored, key=_file_order):
             saved = empty if loss.job.source is None else load(loss.job.source)
             line = _with_writes(saved if isinstance(saved, JobLine) else empty, loss.job)

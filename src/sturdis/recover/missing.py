@@ -19,6 +19,7 @@ from sturdis.archive.stores.opening import open_store
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import to_text
 from sturdis.jobs.rules import RESTORED, Policy, names_its_work
+from sturdis.local.temporary import temporary_folder
 from sturdis.recover import stream
 from sturdis.recover.accidents import Restart
 from sturdis.recover.history import Loss
@@ -28,7 +29,6 @@ from sturdis.redis import queues
 from sturdis.redis.client import Link, ask
 from sturdis.restore.fetching import Tell
 from sturdis.restore.plan import AtTime
-from sturdis.restore.run import temporary_folder
 
 AT_ONCE = 1000
 
@@ -80,6 +80,13 @@ class Report(Struct, frozen=True):
     """The number of jobs in the export file; None if no file was written."""
     losses: Sequence[Shrinkage] = ()
     """All losses that fail `archive status`, including those older than the search."""
+    problems: Sequence[str] = ()
+    """Of exports, those losses with their advice."""
+
+    @property
+    def has_missing(self) -> bool:
+        """Whether any job or scheduler is missing, or `archive status` reports a loss."""
+        return bool(self.ids or self.schedulers or self.losses or self.problems)
 
 
 def search(request: MissingRequest, live: Link | None, path: Path | None, tell: Tell) -> Report:

@@ -8,10 +8,10 @@ from sturdis import units
 from sturdis.archive.advice import Advice
 from sturdis.archive.loss.losses import restore_command
 from sturdis.backup.interface import Backup, Loss
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, queue_values
 from sturdis.errors import SturdisError
 from sturdis.reach.reached import Reached
-from sturdis.recover.outcomes import SHOWN, Request, queue_values
+from sturdis.recover.outcomes import SHOWN, Request
 
 
 class LeftOut(Struct, frozen=True):

@@ -94,7 +94,8 @@ class Outcome(Struct):
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0
     """How many restored jobs have a deduplication id. A finished duplicate would go unseen."""
-
+    files: set[str] = field(default_factory=set)
+    """The ids of the files that its restored jobs come from."""
     unwritable: list[str] = field(default_factory=list)
     """The ids of lost Bull jobs that collide with BullMQ's key names, and cannot be restored."""
 
@@ -148,8 +149,3 @@ def left_out(rest: Unopened | None, wanted: Wanted) -> Unopened | None:
     """Return the undecryptable part of the store; None if `wanted` does not depend on it."""
     is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
     return None if is_later or isinstance(wanted, AtOffset) else rest
-
-
-def queue_values(queue: Queue) -> dict[str, object]:
-    """Return a queue for JSON."""
-    return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}

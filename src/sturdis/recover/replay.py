@@ -271,7 +271,8 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
         if events.holds(link, queue, last):
             return False
         now = live.progress(link, queue)
-    is_passed_over = last and event_order(now.first_event) <= event_order(last)
+    is_emptied = now.last_event and not now.first_event  # as by trimEvents(0)
+    is_passed_over = last and not is_emptied and event_order(now.first_event) <= event_order(last)
     return True if is_passed_over or retention.was_deleted(before, now) else None
 
 

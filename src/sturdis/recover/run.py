@@ -6,14 +6,17 @@ from typing import Protocol
 
 from sturdis.backup.interface import Backup, Kind
 from sturdis.bullmq.queues import Queue
+from sturdis.jobs import history
 from sturdis.reach.reached import Reached
 from sturdis.recover.from_exports import ExportsSource
 from sturdis.recover.from_stream import StreamSource
-from sturdis.recover.outcomes import Found, Request
+from sturdis.recover.outcomes import Found, Outcome, Request
+from sturdis.redis import queues
 from sturdis.redis.client import Link
+from sturdis.redis.masters import Masters
 from sturdis.restore.fetching import Tell
 
-__all__ = ["Request", "Source", "source_of"]
+__all__ = ["Request", "Source", "note_restored", "source_of"]
 
 
 class Source(Protocol):
@@ -55,6 +58,15 @@ class Source(Protocol):
 
     def values(self, found: Found) -> dict[str, object]:
         """Return the JSON fields that only this source has."""
+
+
+def note_restored(link: Link, outcomes: Sequence[Outcome]) -> None:
+    """Record in each queue which files it got back, so that they are not offered again."""
+    with Masters(link) as masters:
+        for outcome in outcomes:
+            with queues.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
+                for file in outcome.files:
+                    history.note_file(master, outcome.queue, file)
 
 
 def source_of(backup: Backup, address: str) -> Source:

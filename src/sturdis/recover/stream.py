@@ -6,7 +6,6 @@ An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken r
 after it, stored in segments. A gap lies between two chains.
 """
 
-import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
@@ -20,7 +19,7 @@ from msgspec.structs import replace
 
 from sturdis.archive import layout, segments
 from sturdis.archive.layout import Chain, Segment
-from sturdis.archive.loss import shrinkage
+from sturdis.archive.loss import losses, shrinkage
 from sturdis.archive.loss.accident_index import Index, scan
 from sturdis.archive.loss.deletions import Detector, Event, grouped
 from sturdis.archive.stores import encryption
@@ -32,6 +31,7 @@ from sturdis.jobs.export_format import JobLine, QueuePart, Source, to_text
 from sturdis.jobs.restore.conflicts import Conflict, Renames
 from sturdis.jobs.rules import Policy
 from sturdis.local import clock
+from sturdis.local.temporary import temporary_folder
 from sturdis.recover.accidents import Restart, is_one_accident
 from sturdis.recover.lost_jobs import LostJobs
 from sturdis.recover.outcomes import Found, OtherAccident, Scope
@@ -224,7 +224,7 @@ class Search:
 
 def find(request: UndoRequest, path: Path, tell: Tell, live: Link | None = None) -> Found:
     """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
-    with run.temporary_folder("undo") as folder:
+    with temporary_folder("undo") as folder:
         search = Search(request, folder, tell)
         lost = search.follow(live)
         search.write(lost, path)
@@ -295,8 +295,7 @@ def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> l
 def _file_name(events: Sequence[Event]) -> str:
     """Return a file id that is stable for an accident, so that restore marks match on reruns."""
     last = ([event for event in events if event.kind != "remove"] or events)[-1:]
-    position = "".join(layout.position(event.history, event.end) for event in last)
-    return hashlib.sha256(position.encode()).hexdigest()[:12]
+    return losses.file_of(last[0].history, last[0].end) if last else losses.file_of("", 0)
 
 
 def _relinked(line: QueuePart, renames: Renames) -> QueuePart:

@@ -16,7 +16,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.redis import budget, ranges
 from sturdis.redis.client import Connection, NoRoomError, ask, checked
 from sturdis.redis.room import MIN_BYTES
-from sturdis.replies import Command, Reply, count
+from sturdis.replies import Command, Reply, count, text
 
 PAGE = 1_000
 """Events that one command reads: other clients wait about 1 ms."""
@@ -37,6 +37,7 @@ class Extent(Struct, frozen=True):
 
     first: str = ""
     last: str = ""
+    """Of a stream that was trimmed to nothing, the last event that it had."""
     added: int | None = None
     """The stream's `entries-added`; None if the server does not report it."""
     is_untrimmed: bool = False
@@ -44,7 +45,7 @@ class Extent(Struct, frozen=True):
 
     def break_after(self, missing: str) -> Break:
         """Return why the stream lacks an event that it once had."""
-        if self.first and order(self.first) < order(missing):
+        if self.last and order(self.first or self.last) < order(missing):
             return "rollback"
         return "reset" if self.is_untrimmed else "trimmed"
 
@@ -103,7 +104,8 @@ def extent(link: Connection, queue: Queue) -> Extent:
         starts_with_first_job = [(event.kind, event.job) for event in oldest] == [("added", b"1")]
         is_untrimmed = is_missing or starts_with_first_job
     if not (oldest and newest):
-        return Extent(added=added, is_untrimmed=is_untrimmed)
+        last = "" if info.get(b"length") else text(info.get(b"last-generated-id", b""))
+        return Extent("", "" if last == "0-0" else last, added, is_untrimmed)
     return Extent(oldest[0].id, newest[0].id, added, is_untrimmed)
 
 

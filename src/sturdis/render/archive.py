@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from sturdis import manifests
 from sturdis import spec as specs
+from sturdis.bullmq import expectations
 from sturdis.manifests import Manifest
 from sturdis.render import companions, metadata, network, pod_scripts, replication, workload
 from sturdis.render.redis_conf import STURDIS
@@ -269,6 +270,7 @@ def _container(spec: Spec, store: str) -> Manifest:
     keep_option = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
     max_loss = specs.max_loss(spec)
     loss_option = () if max_loss is None else ("--max-loss", str(max_loss))
+    drains = (f"--expect={statement}" for statement in expectations.of_drains(spec.expect))
     return {
         "name": COMPONENT,
         "image": spec.tools.image,
@@ -276,6 +278,7 @@ def _container(spec: Spec, store: str) -> Manifest:
             "archive", "run", "--serve", str(workload.ARCHIVE_PORT),
             "--cluster-ca", f"{CLUSTER}/ca.crt",
             *key_options, *keep_option, *loss_option, *sentinel_option,
+            *(option.replace("$", "$$") for option in drains),
             server(spec), store,
         ],
         **environment(spec),

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from sturdis.aof import guard, resp
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
-from sturdis.archive import damage, layout, segments, stream
+from sturdis.archive import layout, segments, stream
 from sturdis.archive.layout import Segment, SnapshotRecord
 from sturdis.archive.stores.store import Store
 from sturdis.archive.translation import Translator
@@ -163,19 +163,6 @@ class Fetching:
                 done += len(chunk)
                 self._tell(CopyProgress("fetching the snapshot", done, self.record.size))
                 yield done
-
-
-@contextlib.contextmanager
-def recording_damage(store: Store) -> Iterator[None]:
-    """Record any damage that a restore runs into, so `status` fails until it is replaced."""
-    try:
-        yield
-    except ArchiveError as error:
-        is_damage = error.code == "archive.damaged" or isinstance(error, plan.AfterDamageError)
-        is_known = damage.RECORDED in error.do or damage.NOT_RECORDED in error.do
-        if is_damage and not is_known and (recheck := damage.recheck_after(store, error)):
-            error.do = f"{error.do}\n{recheck.advice}"
-        raise
 
 
 def without_transactions(body: bytes) -> bytes:

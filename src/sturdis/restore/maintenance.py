@@ -13,12 +13,12 @@ from pathlib import Path
 import msgspec
 
 from sturdis import invocation, replies, units
-from sturdis.archive import damage, segments
+from sturdis.archive import damage, schedule, segments
 from sturdis.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
 from sturdis.archive.prune import remove_expired
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import merging, schedule
+from sturdis.archive.writer import merging
 from sturdis.archive.writer.maintenance import Outcome, Round
 from sturdis.errors import ServerError, SturdisError
 from sturdis.facts import Unseen

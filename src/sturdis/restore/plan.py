@@ -296,7 +296,8 @@ def _selection(
 
 
 def _missing_segment(chain: Chain, number: int, known: Place) -> ArchiveError:
-    return AfterDamageError(f"segment {number} of {chain.name} is missing", known.time_ms)
+    why = f"segment {number} of {chain.name} is missing"
+    return AfterDamageError(why, known.time_ms).about(chain.name)
 
 
 class AfterDamageError(ArchiveError):
@@ -345,7 +346,7 @@ def no_snapshot() -> ArchiveError:
 
 def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
     """Return the error that a point comes after damage; `time_ms` is the last one before it."""
-    return AfterDamageError(f"{error.what}: {error.why}", time_ms)
+    return AfterDamageError(f"{error.what}: {error.why}", time_ms).about(error.object_name)
 
 
 def scratch_server(

@@ -20,9 +20,10 @@ from sturdis.errors import DataError, ServerError
 from sturdis.invocation import sturdis
 from sturdis.local import signals
 from sturdis.local.aof_guard import chunks
+from sturdis.local.temporary import temporary_folder
 from sturdis.restore.fetching import Tell
 from sturdis.restore.plan import Latest
-from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded, temporary_folder
+from sturdis.restore.run import RestoreRequest, Restoring, is_release, loaded
 from sturdis.servers import Server
 
 KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")

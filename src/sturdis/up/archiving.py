@@ -75,7 +75,7 @@ def archiving(
         known, claimed = ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
     archiver = Archiver(
         address, store, note, known=known, claimed=claimed, max_loss=specs.max_loss(request.spec),
-        find_server=find_server, recorded_as=recorded_as,
+        find_server=find_server, recorded_as=recorded_as, expect=request.spec.expect,
     )  # fmt: skip
     maintenance = Maintenance(archiver, Policy(request.keep, server=program))
     with ExitStack() as stack:

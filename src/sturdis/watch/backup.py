@@ -7,14 +7,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import address
-from sturdis.archive import layout
+from sturdis.archive import layout, lease
 from sturdis.archive.advice import Advice
 from sturdis.archive.inventory import ArchivedChain
 from sturdis.archive.loss import deletions, losses
-from sturdis.archive.status import NO_ARCHIVER
 from sturdis.backup.advice import list_losses
 from sturdis.backup.interface import Deletions, Loss
 from sturdis.backup.kinds import open_backup
+from sturdis.bullmq.expectations import Expectations
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnosis
@@ -104,6 +104,13 @@ def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
     return losses.restore_command(advice.store, queues, (advice.target, *advice.options), to)
 
 
+def expected(advice: Advice, key_files: Sequence[str]) -> Expectations:
+    """Return what the archiver was told about drains; nothing if the store cannot be read."""
+    with suppress(SturdisError):  # doctor reports that
+        return lease.expected(open_backup(advice.store, key_files).store)
+    return Expectations()
+
+
 def with_undo(
     detected: Sequence[Event],
     advice: Advice,
@@ -114,7 +121,7 @@ def with_undo(
 
     Doctor's `findings` of the same round show whether the archiver is stopped.
     """
-    is_stopped = any(NO_ARCHIVER in fault.seen for fault in findings if fault.id == "archive")
+    is_stopped = any("no_archiver" in finding.faults for finding in findings)
     since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
     if since is None:
         return [item.finding for item in detected]
@@ -132,10 +139,9 @@ def with_undo(
             # after a restart, the replication backlog has nothing to catch up from
             if is_stopped and finding.id != events.RESTARTED:
                 undo.insert(0, START_ARCHIVER)
-            rest = finding.do.split("\n")[1:]  # the first line is for a server without an archive
             if event is last_loss and (command := list_losses(advice)):  # once in a message
                 undo.append(f"or choose among all losses that the backup has seen:\n{command}")
-            finding = replace(finding, do="\n".join((*undo, *rest)))
+            finding = replace(finding, do="\n".join((*undo, event.prevention)))
         result.append(finding)
     return result
 

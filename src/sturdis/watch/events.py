@@ -3,7 +3,7 @@
 A round is one periodic run of `doctor` by `watch`.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis import replies, servers
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.diagnosis import BackedUpLoss, Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History
 from sturdis.precautions import BEFORE_A_RESTART
@@ -33,6 +33,9 @@ FINAL_EVENTS = ("completed", "failed", "removed")
 """The BullMQ events that explain why a job is no longer unfinished."""
 
 HOUR = 3600
+
+NOTICED_SECONDS = 30
+"""How long after a loss a backup by exports may notice it."""
 
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Limits repeated notifications, such as for a server that crashes in a loop."""
@@ -87,6 +90,8 @@ class Event(Struct, frozen=True):
     """The queues that lost jobs."""
     jobs: int = 0
     """The number of lost jobs."""
+    prevention: str = ""
+    """The advice that also holds if there is a backup."""
 
 
 def compare(before: Baseline, round_: Round, commands: Commands) -> tuple[Baseline, list[Event]]:
@@ -98,12 +103,14 @@ def compare(before: Baseline, round_: Round, commands: Commands) -> tuple[Baseli
     events = [Event(cause) for cause in causes]
     if causes and losses:
         affected = [before.queues[name].queue for name in losses]
-        events[0] = Event(_with_losses(causes[0], losses, commands), affected, sum(losses.values()))
+        finding, total = _with_losses(causes[0], losses, commands), sum(losses.values())
+        events[0] = Event(finding, affected, total, f"{BEFORE_A_RESTART}\n{causes[0].do}")
     else:
         for name, jobs in losses.items():
             mark = before.queues[name]
             if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
-                events.append(Event(_loss(mark, jobs, round_, commands), [mark.queue], jobs))
+                finding = _loss(mark, jobs, round_, commands)
+                events.append(Event(finding, [mark.queue], jobs, BEFORE_A_RESTART))
     return Baseline(nodes, queues), [*events, *map(Event, round_.missed_failures)]
 
 
@@ -280,16 +287,26 @@ def _without_archive(commands: Commands) -> str:
     )
 
 
-def is_known(notice: Notice, sent: Sequence[Notice], seconds: float) -> bool:
-    """Return whether a backup finding repeats a loss that was sent in the last `seconds`."""
-    finding = notice.finding
-    if notice.kind != "problem" or finding.id != "archive" or not finding.now:
-        return False
-    return any(
-        earlier.finding.severity is Severity.CRITICAL and earlier.finding.place in finding.seen
-        for earlier in sent
-        if notice.at - earlier.at <= seconds
+def is_known(
+    notice: Notice, sent: Sequence[Notice], seconds: float, notified: Collection[str] = ()
+) -> bool:
+    """Return whether a finding's new losses are all events that were sent in the last `seconds`.
+
+    `notified` are the subjects that earlier notices of the finding have named.
+    """
+    recent = [
+        event
+        for event in sent
+        if event.finding.severity is Severity.CRITICAL and notice.at - event.at <= seconds
+    ]
+    new = [loss for loss in notice.finding.losses if loss.subject not in notified]
+    return bool(notice.kind == "problem" and new) and all(
+        any(_is_same(loss, event) for event in recent) for loss in new
     )
+
+
+def _is_same(loss: BackedUpLoss, event: Notice) -> bool:
+    return event.finding.place in loss.places and loss.at <= event.at + NOTICED_SECONDS
 
 
 def worth_telling(

@@ -159,7 +159,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._target = pinned(target, spec)
         self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
         self._rules = ignore.parse((*settings.ignore, *self._target.ignore))
-        expected = expectations.parse((*self._target.expect, *settings.expect))
+        expected = self._expected = expectations.parse((*self._target.expect, *settings.expect))
         self._mistakes = ids.diagnose_mistakes(settings.spec_error, *expected.unknown_keys())
         name = settings.name or self._target.name
         with ExitStack() as stack:
@@ -289,7 +289,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         emptied = events.emptied(state.baseline, round_)
         state.baseline, changes = events.compare(state.baseline, round_, self._target.commands)
         emptied.update(str(queue) for change in changes for queue in change.lost)
-        changes = [change for change in changes if not self._is_accepted(change.finding)]
+        changes = [change for change in changes if not self._is_intended(change)]
         findings = [change.finding for change in changes]
         if self._archive:
             with in_advice(self._target.key_files):
@@ -312,6 +312,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             is_repeat = finding.id == "keys.flushed" and has_sent_flush
             if not self._is_accepted(finding) and not is_repeat:
                 current.append(finding)
+        notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         state.findings, updates = tracking.advance(
             {key: old for key, old in state.findings.items() if not self._is_accepted(old.finding)},
             replace(round_, lapsed=round_.lapsed | visibility.lapsed),
@@ -321,10 +322,19 @@ class Watcher(AbstractContextManager["Watcher"]):
             commands=commands,
         )
         window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
-        updates = [
-            update for update in updates if not events.is_known(update, state.events, window)
-        ]
-        return all_events, notices + updates
+        news = (new for new in updates if not events.is_known(new, state.events, window, notified))
+        return all_events, [*notices, *news]
+
+    def _is_intended(self, change: events.Event) -> bool:
+        """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
+        if self._is_accepted(change.finding):
+            return True
+        if change.finding.id != events.LOST:
+            return False
+        stated = [self._expected]
+        if self._archive:
+            stated.append(backup.expected(self._archive, self._target.key_files))
+        return any(expected.of(change.lost[0]).is_drained_on_purpose for expected in stated)
 
     def _plan_full_check(self, round_: Round) -> None:
         """Have the next round check all keys if a finding cannot end otherwise."""

@@ -41,6 +41,8 @@ _PARTS = (b":meta", b":id", b":events")
 _JOB_FIELDS = frozenset((b"timestamp", b"opts", b"delay", b"returnvalue", b"finishedOn"))
 _LONGEST_NUMBER = 18
 
+COMPLETED, FAILED = 1, 2
+
 
 class Job(NamedTuple):
     """A job's identity, and the facts that show whether it may have run."""
@@ -50,8 +52,8 @@ class Job(NamedTuple):
     due_ms: int
     is_named: bool
     """Whether the application chose its id."""
-    is_finished: bool
-    """Whether it is completed or failed."""
+    is_finished: int
+    """`COMPLETED` or `FAILED`; 0 if it is neither."""
 
 
 def _number(text: bytes | None) -> int:
@@ -128,13 +130,14 @@ class Census:
             self.staging.add(db)
 
     def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
-        is_finished = b"returnvalue" in fields or bool(_number(fields.get(b"finishedOn")))
+        has_ended = bool(_number(fields.get(b"finishedOn")))
+        is_finished = COMPLETED if b"returnvalue" in fields else FAILED * has_ended
         if (timestamp := timestamp_of(fields)) is not None:
             due_ms = timestamp + _number(fields.get(b"delay"))
             row = (db, key, timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
             self._run("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", row)
         elif is_finished:
-            self._run(_SET_STATE, (True, db, key))
+            self._run(_SET_STATE, (is_finished, db, key))
         elif key.endswith(b":meta"):
             self._set_part(db, key, b"")
         elif key.endswith(MARKS):
@@ -297,6 +300,12 @@ def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Ite
         now = after.job(queue, job.id)
         if now is None or now.timestamp != job.timestamp:
             yield job
+
+
+def count_failed(queue: Queue, before: Census, after: Census | None = None) -> int:
+    """Return how many of a queue's failed jobs `after` lacks; all of them if it is None."""
+    failed = (job for job in before.jobs(queue) if job.is_finished == FAILED)
+    return sum(after is None or after.job(queue, job.id) != job for job in failed)
 
 
 def lost_jobs(

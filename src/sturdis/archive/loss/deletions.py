@@ -83,6 +83,8 @@ class Deletion(Struct, frozen=True):
     """The jobs in `states` or in the flushed databases; None if they were not counted."""
     is_harmless: bool = False
     """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
+    has_failed: bool = False
+    """Whether the application took jobs out of the set of failed ones."""
 
     @property
     def may_lose_jobs(self) -> bool:
@@ -130,6 +132,9 @@ class Event(Struct):
     """The offset of its last unit."""
     is_counted: bool = True
     """Whether `jobs` includes those of a deleted list or database."""
+    took_unfinished: bool = False
+    took_failed: bool = False
+    """Which states of a queue it took jobs from."""
 
     @property
     def position(self) -> str:
@@ -247,9 +252,9 @@ class Detector:
             for (db, base), writes in self.by_queue(unit).items():
                 effects = _Effects.of(writes)
                 if deletion := effects.deletion(db, base):
-                    deletions.append(
-                        replace(deletion, is_harmless=effects.is_harmless(deletion.kind))
-                    )
+                    harmless = effects.is_harmless(deletion.kind)
+                    failed = b"failed" in effects.keys and MARKS not in effects.keys
+                    deletions.append(replace(deletion, is_harmless=harmless, has_failed=failed))
         return deletions
 
     def _learn(self, keys: Sequence[bytes]) -> None:
@@ -395,6 +400,8 @@ class _Group(Struct):
     listed: int = 0
     """The number of jobs in deleted state keys. Most are also counted in `hashes`."""
     is_counted: bool = True
+    took_unfinished: bool = False
+    took_failed: bool = False
 
     def takes(self, deletion: Deletion) -> bool:
         if self.pause:
@@ -417,6 +424,9 @@ class _Group(Struct):
             self.event.kind = kind
         self.event.jobs, self.event.end, self.last_ms = jobs, unit.offset, unit.time_ms
         self.event.is_counted = self.is_counted
+        self.took_unfinished |= not deletion.is_harmless
+        self.took_failed |= deletion.has_failed
+        self.event.took_unfinished, self.event.took_failed = self.took_unfinished, self.took_failed
         self.is_open = kind != "obliterate" and bool(base)
 
     def has_ended(self, now_ms: int) -> bool:

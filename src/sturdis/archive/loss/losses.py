@@ -13,6 +13,7 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis import address, commands, units
+from sturdis.archive import layout
 from sturdis.bullmq.changes import ended
 from sturdis.bullmq.events import Event
 from sturdis.bullmq.layout import SCHEDULED
@@ -173,6 +174,23 @@ class Loss(Struct):
     def offset(self) -> int:
         """The replication offset of `position`."""
         return int(self.position.rpartition(":")[2])
+
+
+class QuietLoss(Struct, frozen=True):
+    """Jobs that went in bulk without having completed, and raise no alarm."""
+
+    cause: str
+    position: str
+    time_ms: int
+    file: str
+    """The id in the marks that its restore leaves."""
+    queues: list[Queue]
+    jobs: int
+
+
+def file_of(history: str, offset: int) -> str:
+    """Return the id of the file that undoes an accident, given its last position."""
+    return hashlib.sha256(layout.position(history, offset).encode()).hexdigest()[:12]
 
 
 class Events(Struct, frozen=True):

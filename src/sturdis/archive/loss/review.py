@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from sturdis import formats
 from sturdis.aof.resp import OWN_FLUSH
-from sturdis.archive import layout, segments
+from sturdis.archive import layout, lease, segments
 from sturdis.archive.key_count import is_far_less, keys_at_end
 from sturdis.archive.layout import Chain, Segment
 from sturdis.archive.loss import census, deletions, losses
@@ -25,11 +25,12 @@ from sturdis.archive.loss.accident_index import Index
 from sturdis.archive.loss.census import Census
 from sturdis.archive.loss.deletions import Deletion, Detector, Event
 from sturdis.archive.loss.expiries import Expiries
-from sturdis.archive.loss.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQueue
+from sturdis.archive.loss.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQueue, QuietLoss
 from sturdis.archive.loss.replay import Replay, snapshot_before
 from sturdis.archive.stores.key_periods import UNREADABLE
 from sturdis.archive.stores.store import Store
 from sturdis.archive.stream_commands import DELETES, Unit, Write, units
+from sturdis.bullmq.expectations import Expectations
 from sturdis.bullmq.layout import Owners
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.errors import ArchiveError, suppress_codes
@@ -43,6 +44,8 @@ WITH_DELETIONS = 2
 A release that knows only version 1 would otherwise take it for damage, forget the loss, and prune
 its jobs.
 """
+
+KEPT_QUIET = 20
 
 NO_EVIDENCE = "nothing shows whether they have run meanwhile"
 
@@ -60,6 +63,8 @@ class Review(Struct):
     """Chains whose drop in key count is explained: most keys were jobs, or have expired."""
     bases: set[bytes] = set()
     """The queues of `chain` found so far whose prefix is not `bull`."""
+    of_failed_jobs: list[QuietLoss] = []
+    """The last flushes and restarts that took failed jobs, but no unfinished ones."""
 
 
 class Quiet(Struct, frozen=True):
@@ -134,10 +139,11 @@ def update(
         ArchiveError: `archive.store`.
     """
     chains = [chain for chain in layout.chains(sizes.items()) if chain.snapshots]
+    expected = lease.expected(store) if layout.ARCHIVER in sizes else Expectations()
     for before, chain in zip([None, *chains], chains, strict=False):
         if chain.name < review.chain:
             continue
-        with closing(_Reader(store, chain, review, checkpoint)) as reader:
+        with closing(_Reader(store, chain, review, expected, checkpoint)) as reader:
             if chain.name > review.chain:
                 if before is not None:
                     reader.read_gap(before)
@@ -155,11 +161,11 @@ def update(
     unpruned = [
         loss for loss in review.losses if starts.get(loss.chain, loss.offset + 1) <= loss.offset
     ]
-    review.losses = [loss for loss in unpruned if _is_open(loss, sizes)]
+    review.losses = [loss for loss in unpruned if _is_open(loss, sizes, expected)]
 
 
-def _is_open(loss: Loss, sizes: Mapping[str, int]) -> bool:
-    """Remove the accepted queues from a loss, and return whether it is still open."""
+def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
+    """Remove the accepted and the expected queues from a loss; return whether it is still open."""
     if acceptance(loss.chain, loss.position) in sizes:
         return False
     # Earlier releases wrote this marker when the user accepted, but also by themselves once the key
@@ -169,7 +175,10 @@ def _is_open(loss: Loss, sizes: Mapping[str, int]) -> bool:
         return False
     missing = [lost for lost in loss.queues if lost.jobs]
     unaccepted = [
-        lost for lost in missing if acceptance(loss.chain, loss.position, lost.queue) not in sizes
+        lost
+        for lost in missing
+        if acceptance(loss.chain, loss.position, lost.queue) not in sizes
+        and not expected.excuses(loss.cause, lost.queue)
     ]
     if loss.queues and not unaccepted:
         return False
@@ -200,9 +209,14 @@ class _Reader:
     """Adds what one chain shows to a review."""
 
     def __init__(
-        self, store: Store, chain: Chain, review: Review, checkpoint: Callable[[], None]
+        self,
+        store: Store,
+        chain: Chain,
+        review: Review,
+        expected: Expectations,
+        checkpoint: Callable[[], None],
     ) -> None:
-        self._store, self._chain = store, chain
+        self._store, self._chain, self._expected = store, chain, expected
         self._review, self._checkpoint = review, checkpoint
         self._replay: Replay[Census] | None = None
         self._detector = Detector()
@@ -238,6 +252,19 @@ class _Reader:
         ]
         if (loss.queues or loss.unknown) and (loss.chain, loss.position, loss.unknown) not in known:
             self._review.losses.append(loss)
+
+    def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
+        """Remember a flush or a restart that is no loss, if it took failed jobs."""
+        is_loss = any(
+            other.position == loss.position and any(lost.jobs for lost in other.queues)
+            for other in self._review.losses
+        )
+        if (queues := [queue for queue, jobs in failed.items() if jobs]) and not is_loss:
+            file = losses.file_of(loss.position.rpartition(":")[0], loss.offset)
+            jobs = sum(failed.values())
+            quiet = QuietLoss(loss.cause, loss.position, loss.time_ms, file, queues, jobs)
+            earlier = [other for other in self._review.of_failed_jobs if other != quiet]
+            self._review.of_failed_jobs = [*earlier, quiet][-KEPT_QUIET:]
 
     def read_gap(self, before: Chain) -> None:
         """Compare the end of the chain before with the snapshot that this one begins with."""
@@ -286,6 +313,8 @@ class _Reader:
             )
             if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
                 self._add(replace(loss, queues=missing, unknown=unknown))
+        gone = (queue for queue in queues if verdicts[queue] == "lost")
+        self._add_failed(loss, {queue: census.count_failed(queue, before, after) for queue in gone})
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
     def _have_keys_expired(self, loss: Loss, before: Chain) -> bool:
@@ -351,6 +380,7 @@ class _Reader:
         is_all = any(name == b"FLUSHALL" for name, _db in flushed)
         chain, cause = self._chain.name, _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
         loss = Loss(cause, chain, unit.position, unit.time_ms, chain)
+        failed = {}
         try:
             with _reading():
                 before = self._census(unit.offset)
@@ -358,9 +388,11 @@ class _Reader:
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
                         loss.queues.append(census.lost_jobs(queue, before))
+                        failed[queue] = census.count_failed(queue, before)
         except _UnreadableError as error:
             loss.queues, loss.unknown = [], str(error)
         self._add(loss)
+        self._add_failed(loss, failed)
 
     def _read_deletions(self, unit: Unit) -> bool:
         """Add the unfinished jobs that a unit deletes; return whether there were any."""
@@ -372,6 +404,8 @@ class _Reader:
             event = self._event_of(unit, deletion)
             cause = next((kind for kind in OF_ONE_QUEUE if kind == event.kind), None)
             if cause is None and deletion.kind == "clean":  # it was no step of an obliterate
+                continue
+            if self._expected.excuses(cause or "drain", queue):  # which saves a replay
                 continue
             chain = self._chain.name
             loss = Loss(cause or "drain", chain, event.position, event.time_ms, chain)

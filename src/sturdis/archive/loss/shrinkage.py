@@ -7,7 +7,6 @@ Such a loss is called a shrinkage. A chain is a snapshot and the unbroken replic
 it. The review is the cached result of the search for lost jobs; see review.py.
 """
 
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -31,9 +30,6 @@ from sturdis.errors import ArchiveError
 
 MOST_CHAINS = 50
 """How many of the newest chains are compared by their key counts; each takes a few requests."""
-
-MOST_HABITS = 3
-"""The most queues for which `status` notes that they are emptied repeatedly."""
 
 MADE_UP = b"the key count has recovered"
 """Content of `layout.ACCEPTED` once the key count has recovered. Lost jobs are still reported."""
@@ -176,23 +172,6 @@ def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkag
     """
     shrinkages = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
     return sorted(shrinkages, key=lambda shrinkage: shrinkage.time_ms)
-
-
-def notes(found: Sequence[Shrinkage], store: str, kept_since_ms: int | None) -> Iterator[str]:
-    """Yield notes on losses that extend the retention, and on queues emptied repeatedly."""
-    if found and kept_since_ms is not None and found[0].time_ms < kept_since_ms:
-        since = layout.shown_time(found[0].time_ms)
-        yield f"more is kept than the retention asks for, until the loss of {since} is settled"
-    emptied = Counter(
-        jobs.name.base for loss in found if loss.cause in OF_ONE_QUEUE for jobs in loss.queues
-    )
-    for base, times in emptied.most_common(MOST_HABITS):
-        if times > 1:
-            accept = PLAIN.sturdis("archive", "accept", store, "--queue", base)
-            yield (
-                f"jobs of {base} were deleted {times} times. If that is intended, this gives up "
-                f"all that it has lost, and can follow each deletion: {accept}"
-            )
 
 
 def of_jobs(loss: Loss) -> Shrinkage:

@@ -97,4 +97,4 @@ def lacking(address: str, name: str) -> ArchiveError:
         f"{name} is missing",
         why=f"{address} has no such object any more",
         do=f"{sturdis()} archive verify STORE    shows what can still be restored",
-    )
+    ).about(name)

@@ -6,7 +6,7 @@ marker is an empty segment that keeps other archivers from extending it.
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
@@ -15,6 +15,7 @@ from sturdis import liveness
 from sturdis.address import Address
 from sturdis.archive import damage, layout, segments
 from sturdis.archive.advice import Advice
+from sturdis.archive.lease import Lease
 from sturdis.archive.loss.shrinkage import Shrinkage
 from sturdis.archive.notices import (
     Failed,
@@ -30,7 +31,6 @@ from sturdis.archive.stores.store import ExistsError, Store, is_guarded
 from sturdis.archive.writer import succession
 from sturdis.archive.writer.indexer import Indexer
 from sturdis.archive.writer.integrity import ChainWatch
-from sturdis.archive.writer.lease import Lease
 from sturdis.archive.writer.loss_watch import LossWatch
 from sturdis.archive.writer.merging import Merging
 from sturdis.archive.writer.session import RETRY_SECONDS, Session
@@ -80,6 +80,7 @@ class Archiver:
         recorded_as: The address to record instead of the server's, such as that of its group.
         quiet: Seconds of silence after which the replication link is checked.
         advice: Names the server and its login in advice; None uses the recorded address.
+        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Archiver:
         recorded_as: str = "",
         quiet: float = QUIET_SECONDS,
         advice: Advice | None = None,
+        expect: Sequence[str] = (),
     ) -> None:
         self.address = address
         self.find_server = find_server
@@ -120,7 +122,7 @@ class Archiver:
         self.chain_watch: ChainWatch | None = None
         self.losses = LossWatch(store)
         self.indexer = Indexer(store, self.losses)
-        self.lease = Lease(store, self._is_able, tell)
+        self.lease = Lease(store, self._is_able, tell, expect)
         self.stamps = Stamps()
         self.proof_seconds: float | None = None
         """Seconds between the scheduled test restores; None if there are none."""

@@ -19,6 +19,7 @@ from sturdis import replies
 from sturdis.archive import layout, segments, stream
 from sturdis.archive.key_count import KeyCount
 from sturdis.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
+from sturdis.archive.lease import other_writer
 from sturdis.archive.notices import (
     Followed,
     Position,
@@ -329,7 +330,7 @@ class Session:
         except ExistsError as error:
             self.is_overtaken = True
             why = f"{upload.name} already exists with other content"
-            raise succession.other_writer(self._archiver.store, why) from error
+            raise other_writer(self._archiver.store, why) from error
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise

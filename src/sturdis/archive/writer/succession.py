@@ -12,16 +12,11 @@ from msgspec.structs import replace
 
 from sturdis.archive import segments, stream
 from sturdis.archive.layout import Chain, Place, SegmentHead, SegmentObject
+from sturdis.archive.lease import WATCH_SECONDS, other_writer
 from sturdis.archive.notices import Position
 from sturdis.archive.stores.store import ExistsError, Store
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
-
-WATCH_SECONDS = 5.0
-"""How long an archive must stay unchanged before a server that looks the same may continue it.
-
-A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
-"""
 
 
 class Successor(Struct, frozen=True):
@@ -139,16 +134,6 @@ def _write_end_marker(store: Store, at: Position) -> Position:
     except ExistsError as error:
         raise other_writer(store, f"{name} already exists with other content") from error
     return replace(at, number=at.number + 1, previous=sha256)
-
-
-def other_writer(store: Store, why: str) -> ArchiveError:
-    """Return the error that another archiver writes to the store."""
-    return ArchiveError(
-        "archive.other_writer",
-        f"another archiver writes to {store}",
-        why=why,
-        do="stop one of them, or give each a folder or prefix of its own",
-    )
 
 
 def _another_server(store: Store, before: str, now: str) -> ArchiveError:

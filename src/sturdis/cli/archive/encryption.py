@@ -5,12 +5,11 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from sturdis.archive import keys
+from sturdis.archive import keys, lease
 from sturdis.archive.layout import shown_time
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.encryption import Coverage, EarlierKeys
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import lease
 from sturdis.commands import PLAIN
 from sturdis.local import clock
 

@@ -4,18 +4,17 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-
-import msgspec
+from typing import Any
 
 from sturdis.archive import notices
+from sturdis.archive.heartbeat import Beat, beating
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.writer.maintenance import Policy
 from sturdis.backup.exports import content, describe_proof, limits, record_values
-from sturdis.cli.archive.notices import printing
+from sturdis.cli.archive.notices import cost_lines, cost_values, printing
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError
 from sturdis.exports import cost
-from sturdis.exports.records import Record
 from sturdis.exports.run import Exported, Exporter, Lost, Missed, Notice
 from sturdis.local import ports, signals
 from sturdis.reach.server import at_address
@@ -36,16 +35,23 @@ def run(
     adopt: bool,
     maintenance: Policy | None,
     metrics: tuple[str, int] | None,
-    full_every: float | None = None,
+    beat: Beat | None = None,
+    **options: Any,
 ) -> None:
-    """Export a server until a signal comes; `metrics` is the host and port to serve them at."""
+    """Export a server until a signal comes.
+
+    `metrics` is the host and port to serve them at, and `options` are those of `Exporter`.
+    """
     store, server = open_store(address), at_address(target, reads_only=True)
-    stop = threading.Event()
+    stop, notify = threading.Event(), _printing(output)
     exporter = Exporter(
-        server, store, _printing(output), every=every, adopt=adopt,
-        maintenance=maintenance, full_every=full_every,
-    )  # fmt: skip
-    with signals.stopping(stop), _serving(output, exporter, *metrics) if metrics else nullcontext():
+        server, store, notify, every=every, adopt=adopt, maintenance=maintenance, **options
+    )
+    with (
+        signals.stopping(stop),
+        _serving(output, exporter, *metrics) if metrics else nullcontext(),
+        beating(beat, exporter.is_healthy, notify),
+    ):
         _run_in_thread(exporter, stop)
 
 
@@ -100,16 +106,13 @@ def _printing(output: Output) -> Callable[[Notice], None]:
     def show(notice: Notice) -> None:
         match notice:
             case Exported(record=record, is_first=is_first) if output.json:
-                daily = (
-                    {"commands_a_day": msgspec.to_builtins(cost.of_a_day(record))}
-                    if is_first
-                    else {}
-                )
+                daily = cost_values(cost.estimate(record)) if is_first else {}
                 output.value({"event": "archive-exported", **record_values(record), **daily})
             case Exported(record=record, is_first=is_first):
                 if is_first:
                     lines = (f"archive: an export is stored: {content(record)}", *limits(record))
-                    output.aside("\n".join((*lines, *_cost(record))))
+                    per_job = cost.OF_NEW_JOB if record.is_journaled else cost.OF_CHANGED_JOB
+                    output.aside("\n".join((*lines, *cost_lines(cost.estimate(record), per_job))))
             case Lost(what=what) if output.json:
                 output.value({"event": "archive-lost", "what": what})
             case Missed(what=what) if output.json:
@@ -123,11 +126,3 @@ def _printing(output: Output) -> Callable[[Notice], None]:
                 show_other(notice)
 
     return show
-
-
-def _cost(full: Record) -> Iterator[str]:
-    day = cost.of_a_day(full)
-    yield f"sends    about {day.idle:,} commands a day while no job changes"
-    if day.busy > day.idle:
-        per_job = cost.OF_NEW_JOB if full.is_journaled else cost.OF_CHANGED_JOB
-        yield f"         up to {day.busy:,} if all queues are busy, and {per_job} more for each job"

@@ -41,7 +41,7 @@ RAN = {
     "yes": "which have run",
     "no": "",
     "perhaps": "which workers had",
-    "unknown": "which may have run since, and are not saved",
+    "unknown": "which may have run since",
 }
 
 
@@ -51,7 +51,7 @@ RAN = {
     type=AGE,
     default="7d",
     metavar="AGE",
-    help="How far back to list lost jobs by id (default: 7d).",
+    help="How far back to list the stream's lost jobs by id (default: 7d).",
 )
 @click.option(
     "--export",
@@ -95,33 +95,38 @@ def command(
     a flush. Those that are back on TARGET are left out. Exits with 1 if jobs or schedulers are
     missing, or `status` reports a loss.
     """
-    from contextlib import ExitStack
-
     from sturdis.archive.advice import Advice
+    from sturdis.backup.kinds import open_backup
     from sturdis.cli.restore.queues import wait_for_archiver
     from sturdis.jobs.rules import Policy
     from sturdis.local import signals
     from sturdis.reach.server import at_address
-    from sturdis.recover import missing
+    from sturdis.recover import missing, missing_exports
 
     policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
     is_of_up = click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
-    with signals.unwinding(), ExitStack() as stack:
-        live, advice = None, Advice(store)
-        if target is not None or is_of_up:
-            target_request = reach.server(output, target, "archive", "missing", store)
-            reached = at_address(target_request, reads_only=True)
+    reached, advice, backup = None, Advice(store), open_backup(store)
+    if target is not None or is_of_up:
+        target_request = reach.server(output, target, "archive", "missing", store)
+        reached = at_address(target_request, reads_only=True)
+        advice = Advice.of(store, reached)
+    with signals.unwinding():
+        if backup.kind == "exports":
+            report = missing_exports.search(backup.store, request, reached, export)
+        elif reached is None:
+            report = missing.search(request, None, export, show_copying)
+        else:
             reached.require_one_server("archive missing", "leave the target out")
-            live, advice = stack.enter_context(reached.link()), Advice.of(store, reached)
-            wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
-        report = missing.search(request, live, export, show_copying)
+            with reached.link() as live:
+                wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
+                report = missing.search(request, live, export, show_copying)
     if output.json:
         groups = [_values(group, ids) for group, ids in report.ids.items()]
         output.value([*groups, *_unlisted(report)])
     else:
         output.text("\n".join(_lines(report, export, advice)))
-    return CHECK_FAILED if report.ids or report.schedulers or report.losses else OK
+    return CHECK_FAILED if report.has_missing else OK
 
 
 def _values(group: "Group", ids: list[str]) -> dict[str, object]:
@@ -161,7 +166,7 @@ def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         when = f"there at {since}, and not at {until}"
-        if gap.cause != "restart":
+        if gap.since_ms == gap.until_ms or gap.cause != "restart":
             when = f"taken by the {gap.cause} at {since}"
         yield f"{paint('missing', 'red')}  {when}:"
         shown = [_line(group, ids) for group, ids in groups]
@@ -171,10 +176,13 @@ def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator
     for queue, names in [*report.schedulers.items()][:MOST_LINES]:
         yield f"  {queue}: schedulers: {units.listed([*map(units.printable, names)], SHOWN)}"
     outcomes = report.found.outcomes if report.found else ()
-    for loss in report.losses:
-        undo = loss.advice(advice.store, advice.target, advice.options)
-        yield hanging([f"{paint('problem', 'red')}  {loss}: {undo}"])
-    if not (report.ids or report.schedulers or report.losses):
+    where = (advice.store, advice.target, advice.options)
+    for problem in (
+        *report.problems,
+        *(f"{loss}: {loss.advice(*where)}" for loss in report.losses),
+    ):
+        yield hanging([f"{paint('problem', 'red')}  {problem}"])
+    if not report.has_missing:
         yield "nothing is missing any more" if outcomes else "the archive shows no missing jobs"
     if export:
         yield from fate_lines(outcomes)

@@ -1,12 +1,13 @@
 """Prints an archiver's notices, as text or JSON."""
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from msgspec import structs, to_builtins
 
 from sturdis import units
 from sturdis.archive import notices
+from sturdis.archive.cost import Estimate
 from sturdis.archive.layout import shown_time
 from sturdis.archive.notices import Notice
 from sturdis.cli.shared.output import Output, labelled, paint
@@ -32,6 +33,8 @@ EVENTS: Mapping[type[Notice], str] = {
     notices.Unbounded: "archive-unbounded",
     notices.Scheduled: "archive-scheduled",
     notices.MaintenanceFailed: "archive-maintenance-failed",
+    notices.Waiting: "archive-waiting",
+    notices.HeartbeatFailed: "archive-heartbeat-failed",
 }
 """The `event` of each notice in JSON; the notice's fields are the other keys."""
 
@@ -60,7 +63,24 @@ def printing(
     return show
 
 
-def _sentence(notice: Notice) -> str:  # noqa: C901, PLR0911  one for each notice
+def cost_values(estimate: Estimate) -> dict[str, object]:
+    """Return what a backup sends in a day, for JSON."""
+    return {f"{name}_a_day": cost for name, cost in to_builtins(estimate).items()}
+
+
+def cost_lines(estimate: Estimate, of_each_job: int = 0) -> Iterator[str]:
+    """Yield what a backup sends in a day."""
+    commands, requests, uploads = estimate.commands, estimate.requests, estimate.uploads
+    yield (
+        f"sends    about {commands.idle:,} commands a day while no job changes, "
+        f"and {requests.idle:,} requests to the store"
+    )
+    more = f", and {of_each_job} more for each job" if of_each_job else ""
+    yield f"         up to {commands.busy:,} if all queues are busy{more}"
+    yield f"         and then {requests.busy:,} requests, of which {uploads.busy:,} are uploads"
+
+
+def _sentence(notice: Notice) -> str:  # noqa: C901, PLR0911, PLR0912  one for each notice
     match notice:
         case notices.Unguarded(store=store):
             return (
@@ -70,6 +90,10 @@ def _sentence(notice: Notice) -> str:  # noqa: C901, PLR0911  one for each notic
         case notices.Encrypted(recipients=recipients, dropped=dropped):
             before = f", and no longer for {', '.join(dropped)}" if dropped else ""
             return f"encrypted for {', '.join(recipients)}{before}; a lost key is a lost backup"
+        case notices.Waiting(seconds=seconds):
+            return f"waiting up to {units.lasting(seconds)} for the store's other archiver to end"
+        case notices.HeartbeatFailed(why=why):
+            return f"warning: the heartbeat failed: {why}"
         case notices.SnapshotBegun(server=server, keys=keys):
             return f"storing a snapshot of {server} with {keys} keys"
         case notices.Followed(anew=True):

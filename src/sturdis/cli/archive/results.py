@@ -28,8 +28,10 @@ def status(output: Output, backup: Backup, target: TargetRequest | None) -> int:
     """Print whether a backup is restorable and current, and return the exit status."""
     with shown_meanwhile("comparing the store with the server" if target else "reading the store"):
         result = backup.status(at_address(target, reads_only=True) if target else None)
+    notes = [*result.notes, *result.habits()]
     if output.json:
-        values = {"proof": msgspec.to_builtins(result.proof), "notes": result.notes}
+        values = msgspec.to_builtins({"proof": result.proof, "faults": result.faults})
+        values |= {"notes": notes, "stored_until_ms": result.stored_until_ms}
         checked = {"problems": result.problems, "server_checked": target is not None}
         keys = archive_encryption.values(backup.store)
         output.value({**result.values, **values, **keys, **checked})
@@ -52,7 +54,7 @@ def _status_lines(result: Status) -> Iterator[str]:
         yield f"unknown  {earlier} earlier deletions, whose jobs are kept too; --json shows all"
     for loss in uncertain[-SHOWN_UNKNOWN:]:
         yield f"unknown  {loss.description}: {loss.advice}"
-    for note in result.notes:
+    for note in (*result.notes, *result.habits()):
         yield f"note     {note}"
     for problem in result.problems:
         yield f"{paint('problem', 'red')}  {problem}"

@@ -1,6 +1,6 @@
 """`sturdis archive run`: the archiver."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -8,17 +8,29 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.archive.options import Source, source_options
+from sturdis.cli.shared.expect import checked, expect_option
 from sturdis.cli.shared.options import AGE, json_option, listen_address
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Seconds
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.urls import heartbeat_url
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 
 if TYPE_CHECKING:
+    from sturdis.archive.heartbeat import Beat
+    from sturdis.archive.notices import Notice
     from sturdis.archive.writer.maintenance import Policy
 
 LONGEST_WAIT_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
+
+THRIFTY_SECONDS = 15.0
+
+PATIENCE_SECONDS = 180.0
+"""How long to wait for another archiver: a platform starts the new one before it stops the old."""
+
+HEARTBEAT_VARIABLE = "STURDIS_ARCHIVE_HEARTBEAT"
+"""Not that of `watch`: with one URL, either process would hide the end of the other."""
 
 NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
 """Error codes that trigger the fallback to exports: no replication, or a store of exports."""
@@ -37,15 +49,27 @@ NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
     default=1.0,
     metavar="SECONDS",
     help="Longest time that a write waits to be stored (default: 1, at most 60); with --exports, "
-    "the time between two exports (default: 600, or 3600 where commands are billed).",
+    "the time between two exports (default: 600, or 3600 with --thrifty).",
 )
 @click.option(
     "--full-every",
     type=AGE,
     metavar="AGE",
     help="With --exports: time between two exports that read every job; the others read only "
-    "changed jobs (default: 1h, or 6h where commands are billed).",
+    "changed jobs (default: 1h, or 6h with --thrifty).",
 )
+@click.option(
+    "--thrifty/--no-thrifty",
+    default=None,
+    help="Store every 15 s, which costs far less and can lose that much "
+    "(default: only exports of a provider that bills commands).",
+)
+@click.option(
+    "--heartbeat",
+    metavar="URL",
+    help=f"Call it while the backup is current; or @FILE (default: ${HEARTBEAT_VARIABLE}).",
+)
+@expect_option
 @click.option(
     "--metrics",
     callback=listen_address,
@@ -102,7 +126,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
     needs +psync +replconf +ping +info, and for proofs +@read +@transaction +select +time ~*.
     Daily, and after many writes, it test-restores the archive into a scratch server on this machine
-    and adds a snapshot. If another archiver runs for STORE, this one ends.
+    and adds a snapshot. If another archiver runs for STORE, this one waits 3 minutes for its end.
 
     With --exports it only reads, and covers the queues alone, on all masters. It follows their
     events, and stores each new job within a second. Only queues can be restored from such a store.
@@ -113,17 +137,30 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     _refuse_ineffective(ctx.params)
     policy = Policy(options.pop("keep"), options.pop("snapshot_every"), options.pop("server"))
     maintenance, metrics = None if options.pop("no_snapshots") else policy, options.pop("metrics")
-    full_every = options.pop("full_every")
+    full_every, thrifty = options.pop("full_every"), options.pop("thrifty")
     is_default = ctx.get_parameter_source("every") is ParameterSource.DEFAULT
     every = options["every"] if exports and not is_default else None
+    if thrifty and is_default:
+        options["every"] = THRIFTY_SECONDS
+    options["beat"] = _beat(options.pop("heartbeat"))
+    options["expect"] = checked(output, options["expect"])
     if not exports and _follow_if_possible(output, source, maintenance, options):
         return
     from sturdis.cli.archive import exports as archive_exports
 
     archive_exports.run(
         output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
-        maintenance=maintenance, metrics=metrics, full_every=full_every,
+        maintenance=maintenance, metrics=metrics, full_every=full_every, thrifty=thrifty,
+        beat=options["beat"], expect=options["expect"],
     )  # fmt: skip
+
+
+def _beat(typed: str | None) -> "Beat | None":
+    if (url := heartbeat_url(typed, HEARTBEAT_VARIABLE)) is None:
+        return None
+    from sturdis.watch.delivery import Webhook
+
+    return Webhook(url, "the URL of the heartbeat").beat
 
 
 def _follow_if_possible(
@@ -166,11 +203,12 @@ def _follow(
     serve: int | None,
     cluster_ca: Path | None,
     sentinel: str | None,
+    beat: "Beat | None",
+    expect: Sequence[str],
 ) -> None:
     import threading
 
     from sturdis.archive import run
-    from sturdis.cli.archive.notices import printing
     from sturdis.local import signals
 
     if every > LONGEST_WAIT_SECONDS:
@@ -178,12 +216,12 @@ def _follow(
         raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
-    notify = printing(output, segments=True)
+    notify = _printing(output, every)
     with signals.stopping(stop):
         if serve is None:
             run.run(
                 request, store, notify, stop, every=every, adopt=adopt, max_loss=max_loss,
-                maintenance=policy,
+                maintenance=policy, expect=expect, beat=beat, patience=PATIENCE_SECONDS,
             )  # fmt: skip
         else:
             from sturdis.restore import serving
@@ -191,7 +229,29 @@ def _follow(
             serving.run(
                 request, store, notify, stop, port=serve, authority=cluster_ca, every=every,
                 keep=policy.keep if policy else None, max_loss=max_loss, sentinel=sentinel,
+                expect=expect,
             )  # fmt: skip
+
+
+def _printing(output: Output, every: float) -> "Callable[[Notice], None]":
+    """Return a function that prints notices, and the costs once the server is followed."""
+    from sturdis.archive import cost
+    from sturdis.archive.notices import Followed
+    from sturdis.cli.archive.notices import cost_lines, cost_values, printing
+
+    show, has_begun = printing(output, segments=True), False
+
+    def notify(notice: "Notice") -> None:
+        nonlocal has_begun
+        show(notice)
+        if isinstance(notice, Followed) and not has_begun:
+            has_begun, estimate = True, cost.of_stream(every)
+            if output.json:
+                output.value({"event": "archive-cost", **cost_values(estimate)})
+            else:
+                output.aside("\n".join(cost_lines(estimate)))
+
+    return notify
 
 
 NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full_every": "exports"}
@@ -199,7 +259,7 @@ NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full
 
 EXCLUDES = {
     "exports": ("serve",),
-    "serve": ("adopt", "snapshot_every", "no_snapshots", "server"),
+    "serve": ("adopt", "snapshot_every", "no_snapshots", "server", "heartbeat"),
     "no_snapshots": ("keep", "snapshot_every", "server"),
 }
 """Maps an option to the options that it makes ineffective."""

@@ -36,8 +36,8 @@ def compare(
     system.require_posix("comparing copies")
     from sturdis.doctor.members import PUT_BACK
     from sturdis.doctor.mend import copies
+    from sturdis.local.temporary import temporary_folder
     from sturdis.reach.server import reach
-    from sturdis.restore.run import temporary_folder
 
     paths, results = copies.find(folder), []
     with reach(_without_dotenv(request), spec, reads_only=True) as server:

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import asdict
 
 from sturdis import units
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, queue_values
 from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.changes import logged
 from sturdis.cli.queues.export import job_progress
@@ -72,6 +72,8 @@ class Origin:
     """The parsed contents of a file that the user named; None for a restore from a backup."""
     repeat: str = ""
     """For a named file, the command line to repeat with further options; otherwise empty."""
+    conclude: Callable[[Link], None] = lambda _link: None
+    """Called after the last job is written."""
 
 
 def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> int:
@@ -140,7 +142,9 @@ def _restore(
 
         if not plan.is_empty:
             origin.prepare(link)
-        return restore.restore(link, path, plan.saved, record_progress, **asdict(options))
+        result = restore.restore(link, path, plan.saved, record_progress, **asdict(options))
+        origin.conclude(link)
+        return result
 
 
 def _write_mapping(
@@ -287,14 +291,10 @@ def _ids(jobs: Sequence[Conflict]) -> str:
     return f"{counted(len(ids), 'job')} ({units.listed(ids, SHOWN)})"
 
 
-def _queue_values(queue: Queue) -> dict[str, object]:
-    return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
-
-
 def _job_values(jobs: Sequence[Conflict], origin: Origin) -> list[dict[str, object]]:
     # A file that the user has named may not record its database, so there `db` can be null.
     return [
-        _queue_values(job.queue)
+        queue_values(job.queue)
         | ({"db": job.queue.db} if origin.saved else {})
         | {"id": job.id, "new_id": job.new_id}
         for job in jobs
@@ -303,7 +303,7 @@ def _job_values(jobs: Sequence[Conflict], origin: Origin) -> list[dict[str, obje
 
 def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
     return [
-        _queue_values(child.queue) | {"id": child.id, "parent": child.parent} for child in children
+        queue_values(child.queue) | {"id": child.id, "parent": child.parent} for child in children
     ]
 
 
@@ -313,7 +313,7 @@ def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
     return {
         "jobs": plan.jobs.total(),
         "counts": sum(map(Counter, by_queue.values()), Counter[str]()),
-        "queues": [_queue_values(queue) | {"counts": states} for queue, states in by_queue.items()],
+        "queues": [queue_values(queue) | {"counts": states} for queue, states in by_queue.items()],
         "schedulers": plan.schedulers,
         "present": plan.present,
         "before": plan.before,

@@ -1,7 +1,8 @@
 """`sturdis restore`: point-in-time restore of a whole server, or of single queues."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -10,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from sturdis import units
 from sturdis.cli.restore import replace as restore_replace
 from sturdis.cli.shared import in_cluster
 from sturdis.cli.shared import output as cli_output
@@ -34,28 +34,21 @@ from sturdis.local import clock
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.cli.restore.losses import Offer
+    from sturdis.backup.interface import Loss
+    from sturdis.cli.restore.losses import Listing
     from sturdis.reach.reached import Reached
     from sturdis.recover.run import Source
     from sturdis.restore.plan import Wanted
     from sturdis.restore.points import AmbiguousError, Resolved
-    from sturdis.restore.run import Restored
+    from sturdis.restore.run import Destination, Restored
     from sturdis.target import TargetRequest
-
-SHOWN = 10
-"""Maximum number of queues in the text output; JSON has all."""
-
-SHOWN_GAPS = 3
-"""Maximum number of gaps in the archive that are printed."""
 
 SHOWN_FLUSHES = 3
 """Maximum number of other flushes mentioned besides the chosen one."""
 
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "again", "release", "only")
 
-_ONLY_QUEUES = (
-    "archive.foreign", "target.in_use", "target.not_allowed", "target.refused", "usage.not_agreed",
-)  # fmt: skip
+_ONLY_QUEUES = ("archive.foreign", "target.in_use", "target.not_allowed", "target.refused")
 """Error codes that rule out a restore of all data, but still allow restoring lost jobs."""
 
 
@@ -181,12 +174,11 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         return _restore_queues(output, typed, wanted)
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
     if is_server and not (has_point or typed.replace):
-        return _restore_all_or_losses(output, typed, wanted)
+        return _restore_all_or_losses(output, typed)
     if refusal := _needs_queue(typed):
         raise refusal
     _require_destination(typed)
-    _restore_all(output, typed, wanted)
-    return OK
+    return _restore_all(output, typed, wanted)
 
 
 def _needs_queue(typed: _Typed) -> UsageError | None:
@@ -203,40 +195,65 @@ def _needs_queue(typed: _Typed) -> UsageError | None:
     )
 
 
-def _restore_all_or_losses(output: Output, typed: _Typed, wanted: "Wanted") -> int:
-    """Restore all data into an empty server; where that is refused, offer the losses."""
-    if refusal := _needs_queue(typed):
-        return _undo_losses(output, typed, refusal)
-    is_planned = False
+def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
+    """Restore all data into an empty server. Otherwise, or if there is none, offer the losses."""
+    from sturdis.recover import offer
+    from sturdis.restore import plan
 
-    def check(planned: "Restored") -> None:
-        nonlocal is_planned
-        # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
-        if not (planned.keys or planned.libraries) and (offer := _offer(typed)).losses:
-            if not typed.yes:
-                what, why = "the latest point is empty", "a restore of it would bring back nothing"
-                raise UsageError("usage.not_agreed", what, why=why, do="name a point with --to")
-            output.aside(offer.text(with_commands=True))
-        is_planned = True
+    into = _needs_queue(typed) or _destination(typed)
+    if isinstance(into, SturdisError):
+        listing = _listing(output, typed, into)
+        planned = offer.plan(listing.status, into, is_agreed=typed.yes)
+    else:
+        with _staged(output, typed, plan.Latest(), into) as (restored, finish):
+            if restored.keys or restored.libraries:
+                return finish()
+            listing = _listing(output, typed, None)
+            planned = offer.plan(listing.status, None, is_agreed=typed.yes)
+            if planned.refusal is None:
+                if planned.losses:
+                    output.aside(listing.text(planned, with_commands=True))
+                return finish()
+    if not planned.losses or typed.yes or output.json or not cli_output.can_ask():
+        return listing.print_only(output, planned)
+    # The newest first: restored jobs go to the front, so the oldest then run first.
+    chosen = sorted(listing.ask(output, planned), key=lambda loss: -loss.time_ms)
+    return max([_undo(output, typed, loss) for loss in chosen])
+
+
+def _destination(typed: _Typed) -> "Destination | SturdisError":
+    """Return the server that takes all data, or the reason why only lost jobs can be restored."""
+    from sturdis.archive import segments
+    from sturdis.archive.stores.opening import open_store
+    from sturdis.restore import run
 
     try:
-        _restore_all(output, typed, wanted, check)
+        segments.chains(open_store(typed.store))
+        return run.destination(typed.target())
     except SturdisError as error:
-        if is_planned or error.code not in _ONLY_QUEUES:
+        if error.code not in _ONLY_QUEUES:
             raise
-        return _undo_losses(output, typed, error)
-    return OK
+        return error
 
 
-def _offer(typed: _Typed) -> "Offer":
+def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "Listing":
+    """Find the losses. If that fails, `obstacle` is the error to end with."""
     from sturdis.archive.advice import Advice
     from sturdis.backup.kinds import open_backup
-    from sturdis.cli.restore.losses import Offer
+    from sturdis.cli.restore.losses import Listing
     from sturdis.reach.server import at_address
 
-    server = at_address(typed.target())
-    with shown_meanwhile("looking for lost jobs"):
-        status = open_backup(typed.store).status(server, Advice.of(typed.store, server))
+    try:
+        server = at_address(typed.target())
+        with shown_meanwhile("looking for lost jobs"):
+            status = open_backup(typed.store).status(
+                server, Advice.of(typed.store, server), "restore"
+            )
+    except SturdisError as error:
+        if obstacle is None or obstacle.code == "archive.foreign":
+            raise
+        output.warning(f"the losses cannot be listed: {error.what}")
+        raise obstacle from error
     flags = {
         "--include-removed": typed.include_removed,
         "--new-ids": typed.new_ids,
@@ -248,32 +265,18 @@ def _offer(typed: _Typed) -> "Offer":
         "--yes": typed.yes,
     }
     values = option_words({"--release": str(typed.release or ""), "--server": typed.server})
-    return Offer(status, [*values, *(flag for flag, is_typed in flags.items() if is_typed)])
+    return Listing(status, [*values, *(flag for flag, is_typed in flags.items() if is_typed)])
 
 
-def _undo_losses(output: Output, typed: _Typed, refusal: SturdisError) -> int:
-    """Undo the losses that the user chooses; `refusal` is why not all data is restored."""
+def _undo(output: Output, typed: _Typed, loss: "Loss") -> int:
     from sturdis.restore import plan
 
-    try:
-        offer = _offer(typed)
-    except SturdisError as error:
-        if refusal.code == "archive.foreign":
-            raise
-        output.warning(f"the losses cannot be listed: {error.what}")
-        raise refusal from error
-    if not offer.losses or typed.yes or output.json or not cli_output.can_ask():
-        return offer.print_only(output, refusal)
-    statuses = []
-    # The newest first: restored jobs go to the front, so the oldest then run first.
-    for loss in reversed(offer.ask(output)):
-        queues = [*dict.fromkeys(queue.base for queue in loss.named_queues)]
-        chosen = dataclasses.replace(
-            typed, moment=loss.point, queue=queues, all_queues=not queues, only=True
-        )
-        wanted, databases = plan.parse_moment(loss.point), {queue.db or 0 for queue in loss.queues}
-        statuses.append(_restore_queues(output, chosen, wanted, databases))
-    return max(statuses)
+    queues = [*dict.fromkeys(queue.base for queue in loss.named_queues)]
+    chosen = dataclasses.replace(
+        typed, moment=loss.point, queue=queues, all_queues=not queues, only=True
+    )
+    databases = {queue.db or 0 for queue in loss.queues}
+    return _restore_queues(output, chosen, plan.parse_moment(loss.point), databases)
 
 
 def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
@@ -450,128 +453,69 @@ def _require_destination(typed: _Typed) -> None:
         refuse_addresses([typed.place])
 
 
-def _restore_all(
-    output: Output,
-    typed: _Typed,
-    wanted: "Wanted",
-    check: Callable[["Restored"], None] = lambda _planned: None,
-) -> None:
-    """Restore all data; `check` gets the plan for an empty server, and raises to cancel."""
+def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
+    from sturdis.archive.damage import recording_damage
     from sturdis.archive.stores.opening import open_store
-    from sturdis.restore.fetching import recording_damage
-
-    with recording_damage(open_store(typed.store)):
-        _restore_point(output, typed, wanted, check)
-
-
-def _restore_point(
-    output: Output, typed: _Typed, wanted: "Wanted", check: Callable[["Restored"], None]
-) -> None:
-    from msgspec.structs import replace
-
+    from sturdis.cli.restore import point
     from sturdis.restore import run
 
-    store, place = typed.store, typed.place
-    resolved = _resolve(output, typed, wanted)
-    request = run.RestoreRequest(store, resolved.point, typed.server, typed.pause)
+    if typed.is_server and not typed.replace:
+        with _staged(output, typed, wanted) as (_restored, finish):
+            return finish()
+    with recording_damage(open_store(typed.store)):
+        resolved = _resolve(output, typed, wanted)
+        request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
 
-    def describe(planned: "Restored") -> str:
-        return _text(replace(planned, gaps=resolved.gaps), store, resolved)
+        def describe(planned: "Restored") -> str:
+            return point.text(planned, typed.store, resolved)
 
-    if typed.replace:
-        target = typed.target()
-        restore_replace.run(output, request, target, describe, yes=typed.yes, dry_run=typed.dry_run)
-        return
-    if typed.dry_run or place is None:
-        restored = run.look(request, show_copying)
-    elif not typed.is_server:
-        restored = run.restore(request, Path(place), show_copying)
-    else:
+        if typed.replace:
+            choices = {"yes": typed.yes, "dry_run": typed.dry_run}
+            restore_replace.run(output, request, typed.target(), describe, **choices)
+        elif typed.dry_run or typed.place is None:
+            _print(output, typed, run.look(request, show_copying), resolved)
+        else:
+            _print(output, typed, run.restore(request, Path(typed.place), show_copying), resolved)
+    return OK
 
-        def agree(planned: "Restored") -> None:
-            check(planned)
-            output.text(describe(planned), err=True)
-            do = PLAIN.sturdis("restore", store, "--to", typed.moment, "--into", place, "--yes")
+
+@contextmanager
+def _staged(
+    output: Output, typed: _Typed, wanted: "Wanted", into: "Destination | None" = None
+) -> Iterator[tuple["Restored", Callable[[], int]]]:
+    """Load all data for a server. Yield it, and the function that asks, writes and prints."""
+    from sturdis.archive.damage import recording_damage
+    from sturdis.archive.stores.opening import open_store
+    from sturdis.cli.restore import point
+    from sturdis.restore import run
+
+    def finish() -> int:
+        if not typed.dry_run:
+            output.text(point.text(restored, typed.store, resolved), err=True)
+            place = ("--into", str(typed.place))
+            do = PLAIN.sturdis("restore", typed.store, "--to", typed.moment, *place, "--yes")
             cli_output.ask("Write it there?", yes=typed.yes, refused="nothing was written", do=do)
+            write()
+        _print(output, typed, restored, resolved)
+        return OK
 
-        restored = run.restore_into(request, typed.target(), agree, show_copying)
-    restored = replace(restored, gaps=resolved.gaps)
+    with recording_damage(open_store(typed.store)):
+        resolved = _resolve(output, typed, wanted)
+        request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
+        into = into or run.destination(typed.target())
+        with run.staged(request, into, show_copying) as (restored, write):
+            yield restored, finish
+
+
+def _print(output: Output, typed: _Typed, restored: "Restored", resolved: "Resolved") -> None:
+    from msgspec.structs import replace
+
+    from sturdis.cli.restore import point
+
     if output.json:
-        output.value(_point_values(restored, resolved, typed))
-    else:
-        output.text(_text(restored, store, resolved, typed.server))
-
-
-def _point_values(restored: "Restored", resolved: "Resolved", typed: _Typed) -> dict[str, object]:
-    accident = resolved.accident and resolved.accident.values()
-    other_flushes = [
-        flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
-        for flush in resolved.other_flushes
-    ]
-    return {
-        **_values(restored),
-        **_values({"accident": accident, "earlier": resolved.earlier}),
-        "target": restored.place if typed.is_server and restored.place else None,
-        "other_flushes": other_flushes,
-        "doubt": resolved.doubt,
-        "store": typed.store,
-    }
-
-
-def _values(result: object) -> dict[str, object]:
-    import msgspec
-
-    values: dict[str, object] = msgspec.to_builtins(result)
-    return values
-
-
-def _point_lines(restored: "Restored", resolved: "Resolved | None") -> list[str]:
-    from sturdis.archive.layout import shown_time
-    from sturdis.restore import plan, times
-
-    latest = ", the last that is stored" if restored.is_latest else ""
-    lines = [f"moment   {times.shown(restored.time_ms)}{latest}, {restored.position}"]
-    accident = resolved.accident if resolved else None
-    if accident:
-        lines.append(f"before   {accident}")
-    elif resolved and isinstance(resolved.point, plan.AtTime):
-        lines.append(f"for      {times.shown(resolved.point.time_ms)}")
-    if restored.unfinished_ms:
-        begun = shown_time(restored.unfinished_ms)
-        lines.append(f"missing  what was written since: the snapshot of {begun} is not complete")
-    for gap in restored.gaps[:SHOWN_GAPS]:
-        since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
-        keys = "" if gap.keys is None else f"; {gap.keys} keys followed"
-        lines.append(f"gap      {since} to {until}: nothing was archived{keys}")
-        what = "accident" if accident and accident.base else "FLUSHALL"
-        lines.append(f"         if the {what} was then, --to {since}")
-    return lines
-
-
-def _text(
-    restored: "Restored", store: str, resolved: "Resolved", program: str | None = None
-) -> str:
-    lines = _point_lines(restored, resolved)
-    for queue, states in list(restored.jobs.items())[:SHOWN]:
-        counted = ", ".join(f"{count} {state}" for state, count in states.items())
-        lines.append(f"queue    {units.printable(queue)}: {counted or 'no jobs'}")
-    if len(restored.jobs) > SHOWN:
-        lines.append(f"queue    and {len(restored.jobs) - SHOWN} more")
-    functions = f", functions of {restored.libraries} libraries" if restored.libraries else ""
-    lines.append(f"keys     {restored.keys}{functions}")
-    if restored.idempotent_streams:
-        streams = units.listed(restored.idempotent_streams, SHOWN)
-        lines.append(f"without  the records of XADD IDMP, which only Redis keeps, in {streams}")
-    if restored.place and restored.paused and restored.jobs:
-        target = ("--target", restored.place) if "://" in restored.place else ()
-        resume = PLAIN.sturdis("queues resume", "--restored", *target)
-        lines.append(f"paused   all queues; `{resume}` resumes them")
-    lines.append(f"from     {store}")
-    if restored.place:
-        lines.append(f"to       {restored.described or restored.place}")
-    if "://" in restored.place:
-        lines.append("without  users and settings: an archive has none")
-    elif restored.place:
-        named = () if restored.server else ("--server", program or "PATH")
-        lines.append(f"next     {PLAIN.sturdis('up', '--data', restored.place, *named)}")
-    return "\n".join(lines)
+        written = replace(restored, place="") if typed.dry_run else restored
+        output.value(point.values(written, resolved, typed.store, is_server=typed.is_server))
+        return
+    output.text(point.text(restored, typed.store, resolved, typed.server))
+    if typed.dry_run and restored.place:
+        output.text("dry run  nothing was written")

@@ -8,7 +8,7 @@ from pathlib import Path
 from sturdis import units
 from sturdis.archive.stores.key_periods import ADD_KEY
 from sturdis.archive.stores.opening import open_store
-from sturdis.bullmq.queues import Queue
+from sturdis.bullmq.queues import Queue, queue_values
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
@@ -19,14 +19,14 @@ from sturdis.jobs import restore_file as export_reader
 from sturdis.jobs import scripts
 from sturdis.jobs.restore.plan import Plan
 from sturdis.local import signals
+from sturdis.local.temporary import temporary_folder
 from sturdis.reach.reached import Reached
 from sturdis.recover import from_stream, pauses
 from sturdis.recover.other_databases import LeftOut
-from sturdis.recover.outcomes import NAMED, SHOWN, Found, Outcome, Request, queue_values
-from sturdis.recover.run import Source
+from sturdis.recover.outcomes import NAMED, SHOWN, Found, Outcome, Request
+from sturdis.recover.run import Source, note_restored
 from sturdis.redis.client import Link
 from sturdis.restore import times
-from sturdis.restore.run import temporary_folder
 
 FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
 """Given the restored queues, returns the losses in databases that the target does not cover."""
@@ -164,6 +164,7 @@ def origin_of(
         values=values | _values(found) | source.values(found),
         notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"from     {store}"],
         prepare=partial(pauses.pause, outcomes=found.outcomes),
+        conclude=partial(note_restored, outcomes=found.outcomes),
         closing=closing,
         skipped=_back_already(found),
         again=any(outcome.has_repeats for outcome in found.outcomes),

@@ -27,7 +27,7 @@ expect_option = click.option(
     multiple=True,
     metavar="QUEUE:KEY=VALUE",
     callback=_validate,
-    help="Set maxWait, workers, failures or runsEvery.",
+    help="Set maxWait, workers, failures, runsEvery or drained.",
 )
 
 
@@ -39,6 +39,18 @@ def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
     from sturdis.spec.load import load_rules
 
     return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` warns of an error
+
+
+def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
+    """Return the expectations of the default spec and of `--expect`, and warn of mistakes."""
+    from sturdis.bullmq import expectations
+    from sturdis.cli.shared.ignore import with_spec
+
+    with_spec(output, (), None)  # for its warning
+    statements = stated(typed, None)
+    for warning in expectations.parse(statements).unknown_keys():
+        output.warning(warning)
+    return statements
 
 
 def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:

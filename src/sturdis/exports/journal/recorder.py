@@ -7,7 +7,7 @@ events that were missed. An accident is a bulk deletion of jobs, such as a flush
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from threading import Condition, Event, Thread
@@ -109,6 +109,8 @@ class Recorder:
         """The last export, until its queues are followed."""
         self._suspect_queues: frozenset[Queue] = frozenset()
         """The queues that have lost jobs, or may have since the last export."""
+        self._busy: set[Queue] = set()
+        """The queues whose jobs moved in the last read. The next shows whether they still exist."""
         self._last_ids: dict[Queue, int] = {}
         self._has_searched = False
         self._run_ids: Sequence[str] = ()
@@ -206,13 +208,17 @@ class Recorder:
         """Whether events are being read and stored. A refusal to show them counts as healthy."""
         is_reading = self._failing_since is None or bool(self.refusal)
         is_storing = self.uploader is not None and not self.uploader.is_failing
-        return is_reading and is_storing and self._thread.is_alive()
+        is_silent = not self.refusal and segments.is_overdue(self.stored_ms)
+        return is_reading and is_storing and not is_silent
+
+    def require_running(self) -> None:
+        """Raise `RuntimeError` if an unexpected error has ended one of the journal's threads."""
+        if self.uploader and not (self._thread.is_alive() and self.uploader.is_alive()):
+            raise RuntimeError("the journal has crashed")
 
     def close(self) -> None:
         """Read and store the last events. Any thread may call this."""
-        with self._changed:
-            self._is_stopped = True
-            self._changed.notify_all()
+        self._stop()
         self._waiter.wake()
         if self.uploader is not None:
             self._thread.join(STOP_SECONDS)
@@ -220,6 +226,11 @@ class Recorder:
         else:
             self._waiter.close()
             self._rereader.relatives.close()
+
+    def _stop(self) -> None:
+        with self._changed:
+            self._is_stopped = True
+            self._changed.notify_all()
 
     @property
     def _writer(self) -> Uploader:
@@ -246,7 +257,8 @@ class Recorder:
         return Queue(queue.prefix, queue.name, db or None)
 
     def _run(self) -> None:
-        with self._follower, closing(self._waiter), self._rereader.relatives:
+        with self._follower, closing(self._waiter), self._rereader.relatives, ExitStack() as end:
+            end.callback(self._stop)  # nobody may wait for a thread that has crashed
             while not self._is_stopped:
                 try:
                     with self._server.link() as link, Masters(link) as masters:
@@ -377,9 +389,12 @@ class Recorder:
                 batch.gap == "unsubscribed" and not self._is_new_process
             )
             block.is_blind = bool(batch.gap) and (is_blind or is_unread)
+            block.was_busy = batch.gap == "reset" and batch.queue in self._busy
             readings[batch.queue] = Reading(block, batch.events)
             if batch.gap or any(event.is_cut for event in batch.events):
                 self.export_wanted.set()
+        self._busy = {queue for queue, reading in readings.items() if reading.changes}
+        self._follower.verify(self._busy)
         try:
             self._complete_bull(masters, readings, is_blind=is_blind)
             self._rereader.read(masters, readings)
@@ -429,17 +444,23 @@ class Recorder:
             follower = self._follower
             self._polled |= self._rereader.poll(masters, follower.queues, follower.cursors)
         self._note_evictions()
-        self._follower.verify(None if census.has_shrunk else self._polled)
+        unannounced = self._follower.emptied if census.has_writes else set()
+        self._follower.verify(None if census.has_shrunk else {*self._polled, *unannounced})
         if has_changed:
             self._follow_first_jobs(masters)
             if census.was_restored(masters, self._suspect_queues):
                 self.restore_seen.set()
-        if clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS:
+        self._report_alive()
+        is_counted = any(tally.counted is not None for tally in census.tallies.values())
+        return has_changed or is_counted or bool(self._polled or unannounced)
+
+    def _report_alive(self) -> None:
+        """Store a segment now and then even without events, unless they cannot be read."""
+        is_due = clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS
+        if is_due and self._failing_since is None:
             for queue in self._left_out.keys() - self._follower.cursors.keys():
                 self._note_unsubscribed(queue)
             self._writer.flush()
-        is_counted = any(tally.counted is not None for tally in census.tallies.values())
-        return has_changed or is_counted or bool(self._polled)
 
     def _note_evictions(self) -> None:
         for queue in self._follower.queues if self._census.has_evicted else ():
@@ -489,7 +510,7 @@ class Recorder:
             self._store_block(block)
             return
         with queues.selected(link := masters.link_of(queue), queue.db):
-            self._follower.follow(queue, events.last_id(link, queue))
+            self._follower.follow(queue, events.extent(link, queue).last)
 
     def _note_unsubscribed(self, queue: Queue) -> None:
         block = self._block(queue)

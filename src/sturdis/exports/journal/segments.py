@@ -82,6 +82,8 @@ class Block(Struct, omit_defaults=True, gc=False):
     """Why events are missing before this block, as in `follow.Batch`; empty if none are."""
     is_blind: bool = False
     """Whether the gap is longer than a read interval, so jobs may have run unseen in it."""
+    was_busy: bool = False
+    """Whether the queue was deleted right after a read in which its jobs moved."""
     cleaned: int = 0
     """Jobs that `Queue.clean` has removed; its event does not say which."""
     changes: Sequence[Change] = ()
@@ -150,6 +152,17 @@ def stored_since(store: Store, time_ms: int) -> list[str]:
 def is_overdue(last_ms: int) -> bool:
     """Return whether a running archiver would have stored a segment since `last_ms`."""
     return clock.now_ms() > last_ms + OVERDUE_MS
+
+
+def has_stopped(store: Store, names: Iterable[str]) -> bool:
+    """Return whether every recent archiver has recorded its stop. A deployment overlaps two."""
+    ordered = since(names, 0)
+    if not ordered:
+        return False
+    recent = since(ordered, (time_of(ordered[-1]) or 0) - OVERDUE_MS)
+    last_by_writer = {name.rpartition("-")[2]: name for name in recent}
+    last_segments = read(store, [*last_by_writer.values()])
+    return all(segment.header and segment.header.is_last for segment in last_segments)
 
 
 def encode(value: Header | Block) -> bytes:

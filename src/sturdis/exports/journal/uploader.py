@@ -78,6 +78,10 @@ class Uploader:
             self._changed.wait_for(lambda: self._stored >= ticket or self.is_failing, seconds)
             return self._stored >= ticket
 
+    def is_alive(self) -> bool:
+        """Return whether its thread runs."""
+        return self._thread.is_alive()
+
     def close(self) -> None:
         """Upload the remaining blocks and stop. Waits at most `CLOSE_SECONDS`."""
         with self._changed:

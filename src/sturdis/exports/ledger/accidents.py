@@ -21,9 +21,12 @@ from sturdis.errors import ArchiveError
 from sturdis.exports import live, storage
 from sturdis.exports.journal import segments
 from sturdis.exports.ledger import book as books
-from sturdis.exports.ledger import evidence, relapse
-from sturdis.exports.ledger.book import Account, Book, NotUnchangedError
+from sturdis.exports.ledger import evidence, lag, relapse
+from sturdis.exports.ledger.account import Account
+from sturdis.exports.ledger.book import Book, NotUnchangedError
 from sturdis.exports.ledger.filing import Findings, Later, conclude
+from sturdis.exports.ledger.lag import Coverage, Lag
+from sturdis.exports.ledger.lookahead import folded
 from sturdis.exports.live import Paired
 from sturdis.exports.records import (
     DAMAGED,
@@ -37,8 +40,8 @@ from sturdis.jobs.spill import spill
 from sturdis.local import clock
 from sturdis.redis import events
 
-ARCHIVER_SECONDS = 8.0
-"""Longest wait for a running archiver's journal to catch up with the server."""
+GRACE_SECONDS = 7.0
+"""How much longer than it promises an archiver may take to catch up with the server."""
 
 POLL_SECONDS = 0.25
 
@@ -103,7 +106,7 @@ def until_export(
                 book.account(name).is_unchanged = True
             if book.changed:
                 book.load(storage.lines(store, base, checkpoint))
-            for segment in segments.read(store, names):
+            for segment in folded(segments.read(store, names)):
                 checkpoint()
                 book.replay(segment, is_early=segment.time_ms < later.time_ms)
             changed = book.changed
@@ -129,35 +132,71 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
 
     def compare(base: Record) -> Findings:
         with _opened(base, only_db) as book:
-            states, followed = _see_now(store, book, server)
+            book.load(storage.lines(store, book.base))
+            is_running, coverage = _await_archiver(store, book, server)
+            states, coverage = _see_now(store, book, server, coverage)
+            followed = _await_bull(store, book, is_running=is_running)
             now_ms = clock.now_ms()
             later = Later(now_ms, now_ms, states, live.counters(server.masters), newest.time_ms)
-            return conclude(book, later, server, into, followed)
+            return replace(conclude(book, later, server, into, followed), coverage=coverage)
 
     return since_intact_export(store, newest, compare)
 
 
-def _see_now(
-    store: Store, book: Book, server: Paired
-) -> tuple[Mapping[Queue, QueueState], Collection[Queue]]:
-    """Bring a book up to date. Return the live queues, and those that the journal covers."""
-    book.load(storage.lines(store, book.base))
-    _replay_new(store, book)
-    states, last_ms = _states(book, server), segments.time_of(max(book.segments, default=""))
+def _await_archiver(store: Store, book: Book, server: Paired) -> tuple[bool, Coverage]:
+    """Replay the journal up to the server's present state. Return whether it got there."""
+    names = _replay_new(store, book)
+    compared_ms, states = clock.now_ms(), _states(book, server)
+    last_ms = segments.time_of(max(names, default=""))
     last_ms = last_ms or (book.base.time_ms if book.base.is_journaled else 0)
     is_running = (
-        server.pairing.is_source and not book.has_ended and not segments.is_overdue(last_ms)
+        server.pairing.is_source
+        and not segments.is_overdue(last_ms)
+        and not segments.has_stopped(store, names)
+        and _await_journal(store, book, lambda: _has_caught_up(book, server, states))
     )
-    if is_running:
-        is_running = _await_journal(store, book, lambda: _has_caught_up(book, server, states))
-    states = _states(book, server)
+
+    def lags() -> Iterator[Lag]:
+        for name, state in states.items():
+            if behind := lag.of_journal(book.accounts[name], book.base, state, compared_ms):
+                yield behind
+
+    if is_running:  # only briefly, since Bull's counter may have risen without a message
+        _await_journal(
+            store,
+            book,
+            lambda: all(behind.cause != "unread" for behind in lags()),
+            BULL_LAG_SECONDS,
+        )
+    return is_running, Coverage(compared_ms, {*book.accounts}, [*lags()])
+
+
+def _see_now(
+    store: Store, book: Book, server: Paired, coverage: Coverage
+) -> tuple[Mapping[Queue, QueueState], Coverage]:
+    """Bring a book up to date from the server. Return its queues, and the completed coverage."""
+    states, journal_step = _states(book, server), book.step
     for name, account in book.accounts.items():
         if not account.is_bull:
             _catch_up(book, account, server, states.get(name))
     relapse.adopt(store, book, states)
+    lags = {behind.queue: behind for behind in coverage.lags}
     for name, account in book.accounts.items():
         with server.select(name) as (link, queue):
-            evidence.see_server(book, account, link, queue)
+            after = evidence.see_server(book, account, link, queue)
+        before = states.get(name)
+        # Counts race with the events of a busy queue.
+        is_idle = before and after and before.progress == after.progress
+        unsaved = lag.of_jobs(book, account, journal_step, before if is_idle else None)
+        if unsaved and name not in lags:
+            lags[name] = unsaved
+        elif unsaved and unsaved.cause == "no_data":
+            lags[name] = replace(lags[name], since_ms=unsaved.since_ms)
+    return states, replace(coverage, lags=[*lags.values()])
+
+
+def _await_bull(store: Store, book: Book, *, is_running: bool) -> Collection[Queue]:
+    """Wait for the ends of Bull's missing jobs. Return the queues that the journal covers."""
     seen_at, stored = time.monotonic(), len(book.segments)
 
     def has_bull_caught_up() -> bool:
@@ -166,31 +205,38 @@ def _see_now(
         return is_current or not _lacks_bull_jobs(book)
 
     if is_running and _await_journal(store, book, has_bull_caught_up, only_bull=True):
-        return states, book.accounts.keys()
+        return book.accounts.keys()
     for account in book.accounts.values():
         if account.is_bull:
             book.note_gap(account, "unsubscribed", clock.now_ms())
-    return states, ()
+    return ()
 
 
-def _replay_new(store: Store, book: Book, *, only_bull: bool = False) -> None:
-    """Replay new segments; with `only_bull`, only their blocks for Bull queues."""
+def _replay_new(store: Store, book: Book, *, only_bull: bool = False) -> list[str]:
+    """Replay new segments, or only their blocks for Bull queues. Return the names of all."""
     names = segments.stored_since(store, book.base.time_ms)
-    for segment in segments.read(store, [name for name in names if name not in book.segments]):
+    new = [name for name in names if name not in book.segments]
+    for segment in folded(segments.read(store, new)):
         if only_bull:
             bulls = {name for name, account in book.accounts.items() if account.is_bull}
             blocks = [block for block in segment.blocks if block.name in bulls]
             book.replay(replace(segment, blocks=blocks), is_early=False)
         else:
             book.replay(segment)
+    return names
 
 
 def _await_journal(
-    store: Store, book: Book, is_enough: Callable[[], bool], *, only_bull: bool = False
+    store: Store,
+    book: Book,
+    is_enough: Callable[[], bool],
+    grace: float = GRACE_SECONDS,
+    *,
+    only_bull: bool = False,
 ) -> bool:
-    deadline = time.monotonic() + ARCHIVER_SECONDS
+    deadline = time.monotonic() + book.base.journal_ms / 1000 + grace
     while not is_enough():
-        if book.has_ended or time.monotonic() > deadline:
+        if time.monotonic() > deadline:
             return False
         clock.sleep(POLL_SECONDS)
         _replay_new(store, book, only_bull=only_bull)
@@ -233,7 +279,8 @@ def _has_caught_up(book: Book, server: Paired, states: Mapping[Queue, QueueState
         if name not in states and account.exported is None:  # the journal has just found it
             continue
         last = states[name].progress.last_event if name in states else ""
-        if account.cursor == last:
+        is_unannounced = last and not states[name].progress.first_event  # no read is due for it
+        if account.cursor == last or is_unannounced:
             continue
         if order(account.cursor) < order(last):
             return False

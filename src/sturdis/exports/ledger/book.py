@@ -7,8 +7,7 @@ export. A gap is a stretch of missed events. Marks are a restore's notes of the 
 """
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -23,8 +22,9 @@ from sturdis.bullmq.queues import FINISHED, PAUSE_FIELD, Queue
 from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.exports.journal.segments import Block, Child, Segment
 from sturdis.exports.ledger import unread
+from sturdis.exports.ledger.account import Account
 from sturdis.exports.ledger.verdicts import Gap
-from sturdis.exports.records import QueueState, Record
+from sturdis.exports.records import Record
 from sturdis.jobs import export_format, rules
 from sturdis.jobs.export_format import (
     ORPHANED,
@@ -36,7 +36,6 @@ from sturdis.jobs.export_format import (
     QueuePart,
     SchedulerLine,
 )
-from sturdis.jobs.releases import BULL
 from sturdis.jobs.restore_file import queue_of
 
 SCHEMA = """
@@ -91,59 +90,6 @@ class _IdOwner(NamedTuple):
     state: str
 
 
-@dataclass
-class Account:
-    """Per-queue state of the book: settings, event cursor, gaps and counters."""
-
-    number: int
-    name: Queue
-    exported: QueueState | None = None
-    """The queue's state in the export; None if it was created later."""
-    major: int = 0
-    settings: Mapping[str, str] = field(default_factory=dict)
-    is_paused: bool = False
-    last_id: int = 0
-    cursor: str = ""
-    """The last event that was applied."""
-    gaps: list[Gap] = field(default_factory=list)
-    cleaned: int = 0
-    passed: int = 0
-    """Jobs that were added and ended between two reads, and so have no row."""
-    late_ms: int = 0
-    """When a new job was last read too late to save its data; 0 if never."""
-    is_unchanged: bool = False
-    """Whether the queue is unchanged since the export. Its jobs are then not loaded."""
-    adopted: set[int] = field(default_factory=set)
-    """The `export_ms` of earlier losses whose restored jobs were added to the book."""
-    present_schedulers: set[bytes] = field(default_factory=set)
-    unscheduled: set[str] = field(default_factory=set)
-    has_evictions: bool = False
-    """Whether the server has evicted any keys since the export."""
-    evicted_after: str | None = None
-    """The last event before keys were first seen to be evicted."""
-
-    @property
-    def is_bull(self) -> bool:
-        """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
-        return self.major == BULL and not self.cursor
-
-    def note_settings(self, block: Block) -> None:
-        """Apply a block's BullMQ version, queue settings and pause state."""
-        if block.major is not None:
-            self.major = block.major
-        # Keep the settings from before it.
-        had_accident = any(gap.took_jobs for gap in self.gaps)
-        if block.settings is not None and not (had_accident and self.settings):
-            if not self.settings:  # later, events tell it sooner
-                self.is_paused = "paused" in block.settings
-            self.settings = block.settings
-        if self.evicted_after is None:
-            self.evicted_after = block.evicted_after
-        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
-        if block.is_paused is not None and is_newer and not had_accident:
-            self.is_paused = block.is_paused
-
-
 class Book:
     """The jobs of an export, updated by replaying the journal.
 
@@ -163,11 +109,10 @@ class Book:
         """The file id that a restore writes into its marks for jobs from this book."""
         self.step = 0
         self.segments: set[str] = set()
-        self.has_ended = False
-        """Whether the archiver of the last segment has stopped."""
         for state in (state for state in base.queues if self._covers(state.name)):
             account = self.account(state.name)
             account.exported, account.cursor = state, state.before.last_event
+            account.newest_id = state.before.last_id
         self._with_open_loss = {
             name for loss in base.losses for name in loss.queues if name not in loss.back
         }
@@ -227,7 +172,6 @@ class Book:
             not self.segments or not header.previous or header.previous in self.segments
         )
         self.segments.add(segment.name)
-        self.has_ended = bool(header and header.is_last)
         if not is_linked:  # for BullMQ, the cursors show what is missing
             for account in self.accounts.values():
                 if account.is_bull:
@@ -238,10 +182,12 @@ class Book:
             if block.changes and block.is_of_bull:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
 
-    def note_gap(self, account: Account, kind: str, time_ms: int, *, is_blind: bool = True) -> None:
-        """Record that events are missing at this point."""
+    def note_gap(
+        self, account: Account, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
+    ) -> None:
+        """Record that events are missing at this point; see `Gap`."""
         self.step += 1
-        account.gaps.append(Gap(kind, self.step, time_ms, is_blind))
+        account.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
 
     def apply(self, block: Block, *, is_early: bool = True) -> None:
         """Apply the next changes of a queue. Those that were applied before have no effect."""
@@ -251,24 +197,42 @@ class Book:
                 raise NotUnchangedError
             return
         account.note_settings(block)
+        repeated = account.repeated_in(block)
         if order(block.after) > order(account.cursor):
             self.note_gap(account, "trimmed", block.time_ms)
         if block.gap:
-            self.note_gap(account, block.gap, block.time_ms, is_blind=block.is_blind)
-        if block.gap or order(block.cursor) > order(account.cursor):
+            pace = account.pace if block.was_busy else 0
+            self.note_gap(account, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
+        if block.gap or block.is_of_bull or order(block.cursor) > order(account.cursor):
+            account.note_read(block)
             account.cursor = block.cursor
             account.cleaned += block.cleaned
-        for change in block.changes:
-            self._change(account, change, is_early=is_early)
+        for change in self._without_passed(account, block.changes):
+            if change.event not in repeated or self._has_row(account, change):
+                self._change(account, change, is_early=is_early)
         account.late_ms = _late_ms(block, self.base.journal_ms) or account.late_ms
         self._apply_reads(account, block)
+
+    def _without_passed(self, account: Account, changes: Sequence[Change]) -> Sequence[Change]:
+        """Count the jobs that were added and completed at once. One query serves them all."""
+        passed = {change.id for change in changes if _has_passed(change)}
+        passed.difference_update(change.id for change in changes if not _has_passed(change))
+        ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passed)
+        with_rows = self.select(account, "id", f"id IN ({ids})") if passed else ()
+        passed.difference_update(to_text(job) for (job,) in with_rows)
+        account.passed += len(passed)
+        return [change for change in changes if change.id not in passed]
+
+    def _has_row(self, account: Account, change: Change) -> bool:
+        return bool(self._run(_CURRENT, (account.number, to_bytes(change.id))).fetchone())
 
     def _apply_reads(self, account: Account, block: Block) -> None:
         """Apply what was read besides the jobs."""
         common = self._line_fields(account)
         self.step += len(block.front)
-        for rank, job in enumerate(block.front, start=-self.step):
-            self.update(account, "rank = ?", "id = ? AND NOT is_displaced", rank, to_bytes(job))
+        ranked = enumerate(map(to_bytes, block.front), start=-self.step)
+        query = "UPDATE jobs SET rank = ? WHERE queue = ? AND id = ? AND NOT is_displaced"
+        self._run_many(query, [(rank, account.number, job) for rank, job in ranked])
         for child in block.children:
             row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
             self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
@@ -564,6 +528,10 @@ class Book:
                     rows = self.select(child_account, columns, "id = ?", job).fetchall()
                     if rows and all(has_completed for has_completed, _value in rows):
                         yield child, to_text(rows[-1][1])
+
+
+def _has_passed(change: Change) -> bool:
+    return change.state == "completed" and bool(change.added) and change.id.isdecimal()
 
 
 def _late_ms(block: Block, window_ms: int) -> int:

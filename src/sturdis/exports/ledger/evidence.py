@@ -6,7 +6,7 @@ The book is the table of jobs that the backup knows, and an account is one queue
 book.py. The journal logs job changes since an export. A gap is a stretch of missed events.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from sturdis.archive.loss.losses import MARKS, Marks, marked_job, scheduler_of
@@ -17,9 +17,10 @@ from sturdis.bullmq.text import to_bytes
 from sturdis.exports import live, retention
 from sturdis.exports.journal.capture import Reading
 from sturdis.exports.journal.segments import Block
-from sturdis.exports.ledger.book import OVER, Account, Book
-from sturdis.exports.records import Progress
-from sturdis.jobs import reader
+from sturdis.exports.ledger.account import Account
+from sturdis.exports.ledger.book import OVER, Book
+from sturdis.exports.records import Progress, QueueState
+from sturdis.jobs import history, reader
 from sturdis.jobs.export_format import ORPHANED, JobLine, QueuePart
 from sturdis.jobs.lists import ListWalk
 from sturdis.jobs.restore_file import queue_of
@@ -65,7 +66,7 @@ def catch_up(book: Book, account: Account, link: Link, queue: Queue, now: Progre
 def _gap(account: Account, link: Link, queue: Queue, now: Progress) -> str:
     """Classify the gap after the last applied event. `now` may be an old reading."""
     if not now.first_event:
-        return "trimmed" if now.events_added else "reset"
+        return "trimmed" if now.last_event else "reset"
     if order(now.first_event) > order(account.cursor):
         return "reset" if now.is_untrimmed else "trimmed"
     is_behind = order(now.last_event) < order(account.cursor)
@@ -78,8 +79,7 @@ def note_counters(book: Book, account: Account, now: Progress | None, *, is_foll
 
     Bull has no event stream, and in BullMQ a gap can hide the deletion.
     """
-    survivor = book.select(account, "1", "presence != '' AND is_exported AND mark = '' LIMIT 1")
-    kind = "rollback" if survivor.fetchone() else "reset"
+    kind = "rollback" if _has_survivor(book, account) else "reset"
     if any(gap.took_jobs for gap in account.gaps):
         if account.is_bull:  # its counter falls either way
             account.gaps = [
@@ -96,6 +96,24 @@ def note_counters(book: Book, account: Account, now: Progress | None, *, is_foll
         book.note_gap(account, kind, clock.now_ms(), is_blind=is_blind)
 
 
+def note_wipe(book: Book, accounts: Sequence[Account], followed: Collection[Queue]) -> None:
+    """Extend a flush or a restart to those Bull queues of a database whose counters hide it.
+
+    New jobs soon raise a counter above what it was.
+    """
+    has_old_data = any(account.is_unchanged or _has_survivor(book, account) for account in accounts)
+    if has_old_data or not any(account.was_reset for account in accounts):
+        return
+    for account in accounts:
+        if account.is_bull and not account.was_reset:
+            book.note_gap(account, "reset", clock.now_ms(), is_blind=account.name not in followed)
+
+
+def _has_survivor(book: Book, account: Account) -> bool:
+    condition = "presence != '' AND is_exported AND mark = '' LIMIT 1"
+    return bool(book.select(account, "1", condition).fetchone())
+
+
 def see_export(book: Book, lines: Iterable[QueuePart], names: Mapping[Queue, Account]) -> None:
     """Mark the jobs in a later export's lines as present, for the queues in `names`."""
     for line in lines:
@@ -104,8 +122,11 @@ def see_export(book: Book, lines: Iterable[QueuePart], names: Mapping[Queue, Acc
             book.see(account, job, timestamp, is_placed=line.state != ORPHANED)
 
 
-def see_server(book: Book, account: Account, link: Link, queue: Queue) -> None:
-    """Mark the jobs that the server has. The book must have caught up just before."""
+def see_server(book: Book, account: Account, link: Link, queue: Queue) -> QueueState | None:
+    """Mark the jobs that the server has, and return the queue's state.
+
+    The book must have caught up just before.
+    """
     is_unbroken = not account.gaps and not account.is_bull
     is_gone = account.cleaned or any(gap.took_jobs for gap in account.gaps)
     condition = "is_early" if is_gone or account.gaps else _OPEN
@@ -134,6 +155,7 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> None:
     if may_hide_one or present - finished > (unfinished(state.counts) if state else 0):
         _find_orphans(book, account, link, queue)
     _see_schedulers(account, link, queue)
+    return state
 
 
 def _pages(
@@ -216,16 +238,9 @@ def see_evicted(book: Book, account: Account, link: Link, queue: Queue) -> tuple
 
 def see_marks(book: Book, account: Account, link: Link, queue: Queue) -> None:
     """Read the restore marks: which jobs were restored, or skipped for a newer duplicate."""
-    key = queue.key(MARKS)
-    if not count(ask(link, [("HLEN", key)])[0]):
+    if not count(ask(link, [("HLEN", queue.key(MARKS))])[0]):
         return
-    words = [to_bytes(word) for word in next(reader.read_keys(link, "hash", [key]))]
-    file_suffix = b"@" + to_bytes(book.file)
-    pairs = zip(words[::2], words[1::2], strict=True)
-    # An obliterate leaves the marks, so those of other files may be from before the loss.
-    fields = {
-        name: value for name, value in pairs if name.endswith(file_suffix) or b"@" not in name
-    }
+    fields = history.marks_of_file(link, queue, book.file)
     marks = dict.fromkeys(Marks().read(fields.items()), "restored")
     for name, value in fields.items():
         if value == b"replaced" and (job := marked_job(name)):

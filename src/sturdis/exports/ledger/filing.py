@@ -18,9 +18,11 @@ from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_text
 from sturdis.exports import live, storage
 from sturdis.exports.ledger import evidence, sorting, verdicts
-from sturdis.exports.ledger.book import Account, Book
+from sturdis.exports.ledger.account import Account
+from sturdis.exports.ledger.book import Book
+from sturdis.exports.ledger.lag import Coverage
 from sturdis.exports.ledger.sorting import Context, Share
-from sturdis.exports.ledger.verdicts import LOSSES, Kind
+from sturdis.exports.ledger.verdicts import LOSSES, OF_ALL_QUEUES, Kind
 from sturdis.exports.live import Paired
 from sturdis.exports.records import (
     Accident,
@@ -48,6 +50,8 @@ class Findings(Struct, frozen=True):
     """(`export_ms`, queue) of restored losses whose jobs were lost again, now in `losses`."""
     hit: Collection[Queue] = ()
     """The queues that were deleted or rolled back."""
+    coverage: Coverage = Coverage()
+    """Only a comparison with the live server measures it."""
 
     def settle(self, recorded: Sequence[Loss], checked: Sequence[Loss]) -> tuple[Loss, ...]:
         """Return the `checked` losses with an updated list of the queues that are restored.
@@ -96,13 +100,12 @@ def conclude(
         evidence.note_counters(
             book, account, now.progress if now else None, is_followed=name in followed
         )
+    contexts = _contexts(book, later, followed)
+    for account in book.changed.values():
         book.keep_schedulers_going(account)
     if evictions:
         _find_evicted(book, server, evictions)
-    by_kind: dict[Kind, dict[Queue, Share]] = defaultdict(dict)
-    for name, account in book.changed.items():
-        for kind, share in sorting.shares(book, account, _context(book, account, later)).items():
-            by_kind[kind][name] = share
+    by_kind = _shares(book, contexts)
     accidents, losses = [], []
     noticed = {
         kind: min(later.end_ms, *(share.noticed_ms or later.end_ms for share in shares.values()))
@@ -114,13 +117,25 @@ def conclude(
         record = _store(book, by_kind[kind], later, into, accident, time_ms=time_ms)
         accidents.append(record)
         if loss := _loss(record, by_kind[kind]):
-            losses.append(loss)
+            losses.append(replace(loss, file=book.file))
     adopted, hit = [], []
     for name, account in book.accounts.items():
         adopted += [(time_ms, name) for time_ms in account.adopted]
         if any(gap.took_jobs for gap in account.gaps):
             hit.append(name)
     return Findings(accidents, losses, [*_missed(book, later)], adopted, hit)
+
+
+def _shares(book: Book, contexts: Mapping[Queue, Context]) -> dict[Kind, dict[Queue, Share]]:
+    """Return what each kind of accident took from each queue."""
+    by_kind: dict[Kind, dict[Queue, Share]] = defaultdict(dict)
+    for name, account in book.changed.items():
+        for kind, share in sorting.shares(book, account, contexts[name]).items():
+            by_kind[kind][name] = share
+    for name, account in book.accounts.items():  # queues without jobs lose their settings
+        if account.was_reset and contexts[name].reset in by_kind:
+            by_kind[contexts[name].reset].setdefault(name, Share())
+    return by_kind
 
 
 def _find_evicted(book: Book, server: Paired, evictions: int) -> None:
@@ -139,29 +154,31 @@ def _find_evicted(book: Book, server: Paired, evictions: int) -> None:
                 )
 
 
-def _context(book: Book, account: Account, later: Later) -> Context:
-    def location(name: Queue) -> tuple[int | None, str]:
-        state = later.queues.get(name) or book.accounts[name].exported
-        return name.db, state.master if state else ""
-
-    neighbours = [
-        neighbour
-        for neighbour in book.accounts.values()
-        if location(neighbour.name) == location(account.name)
-        and neighbour.exported
-        and neighbour.exported.jobs
-    ]
+def _contexts(book: Book, later: Later, followed: Collection[Queue]) -> dict[Queue, Context]:
+    """Return what the server as a whole shows about the missing jobs of each queue."""
     before, after = book.base.counters, later.counters
     has_restarted = bool(before.run_ids and after.run_ids) and before.run_ids != after.run_ids
-    reset = verdicts.kind_of_reset(
-        has_restarted=has_restarted,
-        flushes=after.flushes_since(before),
-        took_database=all(
-            any(gap.kind == "reset" for gap in neighbour.gaps) for neighbour in neighbours
-        ),
-    )
-    now = later.queues.get(account.name)
-    return Context(later.end_ms, reset, now.progress if now else None)
+    flushes, removals = after.flushes_since(before), after.removals_since(before)
+    ends = sum(account.ends for account in book.accounts.values())  # each takes one LREM
+    unexplained = None if removals is None else max(0, removals - ends)
+    databases: dict[tuple[int | None, str], list[Account]] = defaultdict(list)
+    for name, account in book.accounts.items():
+        state = later.queues.get(name) or account.exported
+        databases[name.db, state.master if state else ""].append(account)
+    contexts = {}
+    for accounts in databases.values():
+        if flushes or has_restarted:
+            evidence.note_wipe(book, accounts, followed)
+        with_jobs = [account for account in accounts if account.exported and account.exported.jobs]
+        took_database = all(account.was_reset for account in with_jobs)
+        reset = verdicts.kind_of_reset(
+            has_restarted=has_restarted, flushes=flushes, took_database=took_database
+        )
+        for account in accounts:
+            now = later.queues.get(account.name)
+            progress = now.progress if now else None
+            contexts[account.name] = Context(later.end_ms, reset, progress, unexplained)
+    return contexts
 
 
 def _store(
@@ -175,11 +192,6 @@ def _store(
 ) -> Record:
     """Store an accident's jobs and record, named by `time_ms`."""
     kind, states = accident.kind, list[QueueState]()
-    if kind in ("flush", "restart", "obliterate"):  # queues without jobs lose their settings
-        for name, account in book.accounts.items():
-            is_reset = any(gap.kind == "reset" for gap in account.gaps)
-            if is_reset and _context(book, account, later).reset == kind:
-                shares = {**shares, name: shares.get(name, Share())}
 
     def chunks() -> Iterator[bytes]:
         started = shown_time(book.base.time_ms)
@@ -250,18 +262,25 @@ def _places(book: Book, account: Account, share: Share) -> dict[int, tuple[int, 
 
 
 def _loss(record: Record, shares: Mapping[Queue, Share]) -> Loss | None:
-    """Return the loss that `status` reports for an accident; None if no wanted job was lost."""
+    """Return the loss of an accident; None if it took only completed or single jobs."""
     accident = record.accident
-    if accident is None or accident.kind not in (*LOSSES, ""):
+    if accident is None or accident.kind in ("remove", "del"):
         return None
-    counts = {name: share.lost for name, share in shares.items() if share.lost}
+    lost = {name: share.lost for name, share in shares.items() if share.lost}
+    offered = {name: share.lost + share.offered for name, share in shares.items()}
+    offered = {name: jobs for name, jobs in offered.items() if jobs}
+    if accident.kind == "clean":
+        lost = {}
+    # The undo of a whole server's loss covers its other queues anyway.
+    counts = lost if lost and accident.kind in OF_ALL_QUEUES else offered | lost
     if not counts:
         return None
     restored = tuple(name for name in counts if shares[name].restored == counts[name])
     return Loss(
         export_ms=record.time_ms, queues=tuple(counts), jobs=sum(counts.values()),
         counts=tuple(counts.values()), back=restored, is_made_up=len(restored) == len(counts),
-        is_major=bool(accident.kind), kind=accident.kind, noticed_ms=accident.noticed_ms,
+        is_major=bool(accident.kind and lost), kind=accident.kind, noticed_ms=accident.noticed_ms,
+        is_finished=not lost, quiet=tuple(name for name in counts if name not in lost),
     )  # fmt: skip
 
 

@@ -15,7 +15,8 @@ from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_bytes
 from sturdis.errors import ArchiveError
 from sturdis.exports import retention, storage
-from sturdis.exports.ledger.book import OVER, Account, Book
+from sturdis.exports.ledger.account import Account
+from sturdis.exports.ledger.book import OVER, Book
 from sturdis.exports.records import Loss, QueueState
 from sturdis.jobs import export_format
 from sturdis.jobs.export_format import JobLine, QueuePart

@@ -13,11 +13,15 @@ from typing import NamedTuple
 
 from sturdis.bullmq.queues import DELAY_UNIT, FINISHED
 from sturdis.exports.ledger import verdicts
-from sturdis.exports.ledger.book import OVER, SUPERSEDED, Account, Book
-from sturdis.exports.ledger.verdicts import Absence, Cause, Kind, Silence
+from sturdis.exports.ledger.account import Account
+from sturdis.exports.ledger.book import OVER, SUPERSEDED, Book
+from sturdis.exports.ledger.verdicts import Absence, Cause, Gap, Kind, Silence
 from sturdis.exports.records import Progress
 from sturdis.jobs.export_format import ORPHANED, Doubt, JobLine
 from sturdis.jobs.restore.conflicts import has_generated_id
+
+TEMPORARY_MS = 600_000
+"""The age up to which a queue may be a temporary one."""
 
 
 class Context(NamedTuple):
@@ -28,6 +32,8 @@ class Context(NamedTuple):
     """The kind of accident to report if this queue was deleted."""
     progress: Progress | None
     """The queue's current counters; None if it no longer exists."""
+    removals: int | None = 0
+    """Jobs that left a list one by one, besides those seen to end; None if INFO does not say."""
 
 
 @dataclass
@@ -42,6 +48,10 @@ class Share:
     """How many of `lost` have been restored already."""
     parents: int = 0
     """How many of `lost` waited for children. `clean` removes such jobs without counting them."""
+    delayed: int = 0
+    """How many of `lost` were delayed."""
+    offered: int = 0
+    """Further jobs that had not completed, and raise no alarm: they had failed, or may have run."""
     unsaved: int = 0
     """Further lost jobs, whose content was never read."""
     noticed_ms: int = 0
@@ -52,6 +62,7 @@ class Share:
         self.lost += other.lost
         self.restored += other.restored
         self.parents += other.parents
+        self.offered += other.offered
         self.unsaved += other.unsaved
         self.noticed_ms = self.noticed_ms or other.noticed_ms
 
@@ -72,12 +83,16 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
     """Return the jobs of a queue that are gone without having completed, by accident."""
     by_cause: dict[Cause, Share] = defaultdict(Share)
     finished_gone, youngest = account.passed, 0
+    worked_off = _worked_off(book, account, context) if context.reset == "obliterate" else set()
     for row in _absent(book, account):
+        accident = verdicts.accident_after(row.step, account.gaps)
         job = book.job(account, row.serial) if row.state != "completed" or not row.step else None
         if row.state in FINISHED:
             finished_gone += 1
             if job and (cause := _cause_of_finished(row, job, account)):
                 by_cause[cause].doubts[row.serial] = "removed" if row.is_removed else ""
+                is_in_bulk = cause in ("reset", "rollback", "cleaned")
+                by_cause[cause].offered += is_in_bulk and row.state == "failed"
             continue
         is_due = not (
             job and job.state == "delayed" and float(job.place) / DELAY_UNIT > context.now_ms
@@ -89,16 +104,33 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
         elif row.mark and cause == "unseen":  # somebody has taken it for lost, and restored it
             cause = "silent"
         share = by_cause[cause]
-        if accident := verdicts.accident_after(row.step, account.gaps):
+        if accident:
             share.noticed_ms = accident.time_ms
         if job is None:
             share.unsaved += cause not in ("removed", "unseen")
+        elif cause == "reset" and accident in worked_off:
+            share.doubts[row.serial] = "vanished"
+            share.offered += 1
         else:
             _add_unfinished(share, row, job, account, cause, may_have_run=may_have_run)
             youngest = max(youngest, row.serial) if cause == "silent" else youngest
     return _by_kind(
         book, account, context, by_cause, finished_gone=finished_gone, youngest=youngest
     )
+
+
+def _worked_off(book: Book, account: Account, context: Context) -> set[Gap]:
+    """Return the deletions of a queue before which all its jobs may have ended unseen."""
+    deletions, since = set(), -1
+    condition = f"NOT is_removed AND state NOT IN {OVER} AND step BETWEEN ? AND ? GROUP BY state"
+    for gap in (gap for gap in account.gaps if gap.took_jobs and not account.is_bull):
+        unfinished = dict(book.select(account, "state, count(*)", condition, since, gap.step))
+        # The server's count includes retries in all queues, so it must not excuse a lasting one.
+        is_new = since > 0 or gap.time_ms - account.created_ms < TEMPORARY_MS
+        if verdicts.may_have_finished(unfinished, gap, (context.removals or 0) if is_new else 0):
+            deletions.add(gap)
+        since = gap.step
+    return deletions
 
 
 def _absent(book: Book, account: Account) -> Iterator[_Row]:
@@ -145,6 +177,7 @@ def _add_unfinished(
         is_lost = not has_successor if took_queue else account.has_evictions
         if cause != "unseen" and (is_lost or not row.scheduler):
             share.lost += 1
+            share.delayed += job.state == "delayed"
             share.parents += job.state == "waiting-children"
             is_back = row.presence == "present" or row.mark == "replaced"
             was_unseen = any(gap.is_blind for gap in account.gaps if not gap.took_jobs)
@@ -181,6 +214,9 @@ def _by_kind(
             finished_gone=finished_gone,
             has_evictions=account.has_evictions,
             outnumber_events=outnumber_events,
+            # `empty` leaves the hashes of delayed jobs, and deletes its lists whole.
+            may_be_clean=account.is_bull
+            and (context.removals is None or silent.lost - silent.delayed <= context.removals),
         )
         kinds["silent"] = verdicts.explain(silence)
     if account.is_bull and by_cause.get("unplaced", Share()).lost:
@@ -188,6 +224,11 @@ def _by_kind(
     if kinds["silent"] == "drain":  # which also takes the jobs that were due, unless they had run
         kinds["unplaced"] = kinds["unseen"] = "drain"
         unseen.lost = vanished
+    # Bull's messages do not say on which side of a deletion they were published.
+    if account.is_bull and (accident := verdicts.accident_after(-1, account.gaps)):
+        kinds["silent"] = kinds["unplaced"] = kinds["unseen"] = (
+            context.reset if accident.kind == "reset" else "rollback"
+        )
     by_kind: dict[Kind, Share] = defaultdict(Share)
     for cause, share in by_cause.items():
         if kinds[cause] in ("", "remove") and cause != "removed":

@@ -1,6 +1,6 @@
 """Decides what became of a job that is not on the server, and which accident took it."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
@@ -14,6 +14,8 @@ LOSSES: tuple[Kind, ...] = (
     "flush", "restart", "obliterate", "rollback", "drain", "eviction"
 )  # fmt: skip
 """The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
+
+OF_ALL_QUEUES: tuple[Kind, ...] = ("flush", "restart", "rollback")
 
 Cause = Literal[
     "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless"
@@ -35,6 +37,9 @@ MIN_DRAINED = 10
 They must vanish together, and no older job may remain.
 """
 
+PACED_READS, PACE_MARGIN, MIN_PACE, MAX_PACE = 2, 3, 10, 2_000
+"""See `pace`. The most is what BullMQ can end between two reads."""
+
 
 class Gap(NamedTuple):
     """A point at which events of a queue are missing."""
@@ -45,6 +50,8 @@ class Gap(NamedTuple):
     time_ms: int
     is_blind: bool
     """Whether jobs may have run unseen during the gap."""
+    pace: int = 0
+    """If a busy queue was deleted, how many waiting jobs can have run since the read before."""
 
     @property
     def took_jobs(self) -> bool:
@@ -66,6 +73,38 @@ class Absence(NamedTuple):
 def accident_after(step: int, gaps: Sequence[Gap]) -> Gap | None:
     """Return the first deletion or rollback of a queue after a step."""
     return next((gap for gap in gaps if gap.took_jobs and gap.step > step), None)
+
+
+def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
+    """Return how many jobs can end between two reads.
+
+    Args:
+        ends_by_read: How many ended in each of the last reads that saw a worker.
+        is_worked: Whether the very last read saw one.
+    """
+    if not ends_by_read:
+        return 0
+    if is_worked and len(ends_by_read) < PACED_READS:  # the workers have only just begun
+        return MAX_PACE
+    return PACE_MARGIN * max(ends_by_read) + MIN_PACE
+
+
+def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends: int = 0) -> bool:
+    """Return whether a queue can have been worked off just before it was obliterated.
+
+    That is how a temporary queue ends, and its last events go with it.
+
+    Args:
+        unfinished: Its jobs by state, as they were last read.
+        deletion: The gap that the obliterate has left.
+        unseen_ends: How many jobs the server has ended without the journal seeing it.
+    """
+    if unfinished.get("delayed"):
+        return False
+    jobs = sum(unfinished.values())
+    if jobs <= unseen_ends:
+        return True
+    return not deletion.is_blind and jobs - unfinished.get("active", 0) <= deletion.pace
 
 
 def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
@@ -98,6 +137,8 @@ class Silence(Struct, frozen=True, kw_only=True):
     has_evictions: bool = False
     outnumber_events: bool = False
     """Whether more jobs are gone than there were events, so some vanished without one."""
+    may_be_clean: bool = False
+    """Whether Bull's `clean` can have taken them, which publishes nothing."""
 
 
 def explain(silence: Silence) -> Kind:
@@ -111,7 +152,9 @@ def explain(silence: Silence) -> Kind:
             return "eviction" if silence.has_evictions else "remove"
         if silence.jobs < MIN_DRAINED:
             return ""
-    return "eviction" if silence.has_evictions else "drain"
+    if silence.has_evictions:
+        return "eviction"
+    return "" if silence.may_be_clean else "drain"
 
 
 def kind_of_reset(*, has_restarted: bool, flushes: int | None, took_database: bool) -> Kind:

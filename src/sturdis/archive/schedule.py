@@ -5,8 +5,7 @@ from msgspec.structs import replace
 
 from sturdis import units
 from sturdis.archive.layout import Proof, shown_time
-from sturdis.errors import SturdisError
-from sturdis.invocation import sturdis
+from sturdis.errors import ServerError, SturdisError
 
 GRACE_MS = 60_000
 
@@ -14,8 +13,7 @@ TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachab
 """Error codes that are not recorded: `status` sees them itself, and the proof is retried."""
 
 _NO_SERVER = "install the archived release of the server, or name it with the archiver's --server"
-_REMEDIES = {"data.newer_server": _NO_SERVER, "data.not_proven": _NO_SERVER}
-"""Advice that replaces an error's own, which was written for another command."""
+_NEEDING_A_SERVER = ("data.newer_server", "data.not_proven")
 
 
 class Schedule(Struct, frozen=True):
@@ -67,8 +65,10 @@ def failure_of(error: SturdisError) -> str:
     """Describe an error that keeps proofs from running, with advice; "" if it is transient."""
     if error.code in TRANSIENT:
         return ""
-    remedy = _REMEDIES.get(error.code, error.do)
-    # This is stored, and `status` prints only commands that run as they are, wherever it runs.
-    if any(words in remedy for words in (f"{sturdis()} ", "sturdis ", "PATH")):
-        remedy = _NO_SERVER if error.code.startswith("server.") else "read the archiver's messages"
+    # This is stored, and the error's own advice may be a command that runs only where it arose.
+    remedy = "read the archiver's messages"
+    if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
+        remedy = _NO_SERVER
+    elif error.code == "target.not_allowed":
+        remedy = error.do  # it names the rights
     return " ".join(f"{error.what}: {error.why}; {remedy}".split())

@@ -6,7 +6,7 @@ writing its record back, and the second exits: docs/decisions/archive.md#one-arc
 
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Event, RLock, Thread
 
@@ -14,19 +14,25 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import formats
-from sturdis.archive import layout, segments
+from sturdis.archive import layout, schedule, segments
 from sturdis.archive.notices import MaintenanceFailed
+from sturdis.archive.schedule import Schedule
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import schedule, succession
-from sturdis.archive.writer.schedule import Schedule
-from sturdis.errors import ArchiveError, SturdisError
+from sturdis.bullmq import expectations
+from sturdis.errors import ArchiveError, SturdisError, suppress_codes
 from sturdis.local import clock
 
 POLL_SECONDS = 2.0
 """Seconds between two reads of the record; one GET each costs 0.5 $ a month."""
 
 ANSWER_POLL_SECONDS = 0.25
+
+WATCH_SECONDS = 5.0
+"""How long an archive must stay unchanged before a server that looks the same may continue it.
+
+A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
+"""
 
 ANYONE = "*"
 """The value of `answers` when the rival's record is encrypted, so that its id is unknown."""
@@ -55,6 +61,11 @@ class ArchiverRecord(Struct, frozen=True):
     """The address of a server that is exported, for advice; it has no password."""
     unread: str = ""
     """What the server had no room to send for the last export, which therefore failed."""
+    failure: str = ""
+    failed_ms: int = 0
+    """Why and when an export last failed for another reason. A later export makes that obsolete."""
+    expect: tuple[str, ...] = ()
+    """The expectations that name queues which are drained on purpose."""
 
 
 def read(store: Store) -> ArchiverRecord | None:
@@ -78,6 +89,33 @@ def read(store: Store) -> ArchiverRecord | None:
         return None
 
 
+def expected(store: Store) -> expectations.Expectations:
+    """Return the expectations that the archiver was given. Errors as for `read`."""
+    with suppress_codes("archive.key"):  # it was written for a key that was replaced
+        if record := read(store):
+            return expectations.parse(record.expect)
+    return expectations.Expectations()
+
+
+def other_writer(store: Store, why: str) -> ArchiveError:
+    """Return the error that another archiver writes to the store."""
+    return ArchiveError(
+        "archive.other_writer",
+        f"another archiver writes to {store}",
+        why=why,
+        do="stop one of them, or give each a folder or prefix of its own",
+    )
+
+
+def await_release(store: Store, stop: Event, seconds: float) -> None:
+    """Wait at most so long until the archiver of a store has recorded its stop."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline and not stop.wait(POLL_SECONDS / 2):
+        with suppress(ArchiveError):  # the next claim reports it
+            if not (read(store) or ArchiverRecord()).is_running:
+                return
+
+
 REPLACING = (
     "let the credentials replace objects; on Google Cloud Storage that needs storage.objects.delete"
 )
@@ -90,6 +128,7 @@ class Lease:
         store: The archive's store.
         is_able: Returns whether the archiver still works. If not, it yields to another.
         warn: Called once if the store has the record but refuses to replace it.
+        expect: The team's expectations. Those of drains are published for `status` and `prune`.
     """
 
     def __init__(
@@ -97,7 +136,9 @@ class Lease:
         store: Store,
         is_able: Callable[[], bool] = lambda: True,
         warn: Callable[[MaintenanceFailed], None] = lambda _notice: None,
+        expect: Sequence[str] = (),
     ) -> None:
+        self._expect = expectations.of_drains(expect)
         self._store, self._is_able, self._warn = store, is_able, warn
         self._has_warned = False
         self._lock = RLock()
@@ -154,7 +195,7 @@ class Lease:
         Raises:
             ArchiveError: `archive.other_writer`.
         """
-        deadline = time.monotonic() + succession.WATCH_SECONDS
+        deadline = time.monotonic() + WATCH_SECONDS
         while time.monotonic() < deadline and not stop.wait(ANSWER_POLL_SECONDS):
             self.confirm()
 
@@ -166,7 +207,7 @@ class Lease:
     def require(self) -> None:
         """Raise `archive.other_writer` if another archiver has the store."""
         if self.is_lost:
-            raise succession.other_writer(self._store, "it is running, and goes on")
+            raise other_writer(self._store, "it is running, and goes on")
 
     def promise(
         self,
@@ -181,7 +222,7 @@ class Lease:
             if (record := self._record) is not None:
                 proofs = schedule.continued(record.proofs, proof_seconds, clock.now_ms(), keep)
                 record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
-                self._write(replace(record, proofs=proofs))
+                self._write(replace(record, proofs=proofs, expect=self._expect))
 
     def record_round(self, failure: str, seconds: float = 0.0) -> None:
         """Record why a scheduled test restore could not run, or how long it took."""
@@ -197,10 +238,17 @@ class Lease:
 
     def record_unread(self, unread: str) -> None:
         """Record what an export could not read; empty once one has read all."""
+        self._amend(unread=unread)
+
+    def record_failure(self, failure: str) -> None:
+        """Record why an export has just failed."""
+        self._amend(failure=failure, failed_ms=clock.now_ms())
+
+    def _amend(self, **changes: object) -> None:
         with self._lock, suppress(SturdisError):
             self.claim()
             if self._record is not None:
-                self._write(replace(self._record, unread=unread))
+                self._write(replace(self._record, **changes))
 
     def _watch(self, stop: Event) -> None:
         while not stop.wait(POLL_SECONDS):

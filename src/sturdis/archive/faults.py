@@ -1,0 +1,23 @@
+"""Why a backup is not current or not restorable. The server's losses are no faults of it."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+Code = Literal[
+    "empty",  # nothing is stored yet
+    "damaged",  # an object is corrupt or missing
+    "other_server",  # the store has another server or database, or this one before a restart
+    "no_archiver",
+    "behind",  # the server has what the store lacks, for longer than the archiver promises
+    "unproven",  # a test restore has failed, cannot run, or is overdue
+    "no_reader",  # no server on this machine can load the archive
+    "unknown",  # something could not be checked
+]
+
+
+class Fault(Struct, frozen=True):
+    """A reason why `archive status` fails."""
+
+    code: Code
+    message: str
