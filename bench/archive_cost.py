@@ -23,14 +23,14 @@ from bench.startup import STURDIS
 from bench.throughput import bullmq, has_bullmq
 from sturdis import replies
 from sturdis.archive import layout
-from sturdis.archive.loss import accident_index
+from sturdis.archive.exports import taking
+from sturdis.archive.exports.changes import Baseline
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer import integrity
-from sturdis.archive.writer.archiver import WATCH_SECONDS
-from sturdis.archive.writer.maintenance import REPLAY_BYTES, Policy, Round
-from sturdis.exports import taking
-from sturdis.exports.changes import Baseline
+from sturdis.archive.stream.loss import accident_index
+from sturdis.archive.stream.writer import integrity
+from sturdis.archive.stream.writer.archiver import WATCH_SECONDS
+from sturdis.archive.stream.writer.maintenance import REPLAY_BYTES, Policy, Round
 from sturdis.local import binaries
 from sturdis.reach.server import at_address
 from sturdis.redis.client import Link
@@ -79,7 +79,7 @@ def counted(link: Link) -> int:
 
 
 def add(link: Link, queue: str, jobs: int) -> None:
-    """Write waiting jobs with their events, as BullMQ does; tests/exports uses the real one."""
+    """Write waiting jobs with their events, as BullMQ does; the tests use the real one."""
     base = f"bull:{queue}"
     last = replies.count(link.call("INCRBY", f"{base}:id", jobs))
     link.call("HSET", f"{base}:meta", "opts.maxLenEvents", 10_000)

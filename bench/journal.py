@@ -18,7 +18,7 @@ from tests.support.traffic import Ledger, Site
 from bench.archive import peak_megabytes, timed
 from bench.figures import at_most, geometric_mean
 from bench.throughput import bullmq, has_bullmq
-from sturdis.exports.run import JOURNALED_EVERY
+from sturdis.archive.exports.run import JOURNALED_EVERY
 from sturdis.local import clock
 
 SLOW, FAST = 30, 1_000

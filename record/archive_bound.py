@@ -17,7 +17,7 @@ from tests.support.servers import LOOPBACK, start_server
 from sturdis.address import Address
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.archiver import EVERY
+from sturdis.archive.stream.writer.archiver import EVERY
 from sturdis.redis.client import Link
 
 LONGEST = 2.0

@@ -39,7 +39,7 @@ LONG = tuple(
     f"tests/{path}"
     for path in (
         "drill/test_process_faults.py", "doctor/test_advice.py",
-        "render/test_alerts_exporter.py", "archive/", "recover/",
+        "render/test_alerts_exporter.py", "archive/", "restore/queues/",
         "connect/test_contract.py", "migrate/test_migrate.py",
         "aof/test_manifest_damage.py", "up/test_sentinel.py",
         "verify/test_verify.py", "verify/test_sentinel.py",

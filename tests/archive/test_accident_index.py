@@ -5,16 +5,17 @@ import random
 
 import pytest
 
-from sturdis.archive import layout, log, retention, segments
+from sturdis.archive import layout, log, segments
 from sturdis.archive.layout import Chain, ChainEnd, Place, SegmentHead, SegmentObject
-from sturdis.archive.loss import accident_index, deletions
-from sturdis.archive.loss.deletions import ACCIDENTS, Detector
-from sturdis.archive.loss.state_keys import StateKeys
 from sturdis.archive.notices import Followed, Shrunk
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream_commands import units
-from sturdis.archive.writer.integrity import ChainWatch
-from sturdis.archive.writer.merging import AT_ONCE, Merging
+from sturdis.archive.stream import retention
+from sturdis.archive.stream.loss import accident_index, deletions
+from sturdis.archive.stream.loss.deletions import ACCIDENTS, Detector
+from sturdis.archive.stream.loss.state_keys import StateKeys
+from sturdis.archive.stream.parsing import units
+from sturdis.archive.stream.writer.integrity import ChainWatch
+from sturdis.archive.stream.writer.merging import AT_ONCE, Merging
 from sturdis.bullmq.queues import Queue
 from sturdis.replies import ErrorReply
 from sturdis.restore import points

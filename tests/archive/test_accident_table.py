@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.archive import layout, log, run, segments
-from sturdis.archive.loss import review
 from sturdis.archive.notices import Shrunk
+from sturdis.archive.stream.loss import review
 from sturdis.local import clock
 from tests.support.archives import wait_until_stored
 from tests.support.backup_sites import HOUR_MS, Journal, Stream, add, finish

@@ -21,10 +21,10 @@ from sturdis.archive.notices import (
     Stored,
 )
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer import succession
-from sturdis.archive.writer.archiver import Archiver, beside
-from sturdis.archive.writer.session import MOST_PENDING
-from sturdis.archive.writer.succession import Successor
+from sturdis.archive.stream.writer import succession
+from sturdis.archive.stream.writer.archiver import Archiver, beside
+from sturdis.archive.stream.writer.session import MOST_PENDING
+from sturdis.archive.stream.writer.succession import Successor
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged
 from sturdis.drill.load import log as event_log

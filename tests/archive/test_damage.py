@@ -4,12 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from sturdis.archive import damage, layout, run, segments
+from sturdis.archive import layout, run, segments
 from sturdis.archive.notices import Followed, Interrupted
 from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import unavailable
-from sturdis.archive.writer.integrity import ChainWatch
+from sturdis.archive.stream import damage
+from sturdis.archive.stream.writer.integrity import ChainWatch
 from sturdis.errors import ArchiveError
 from sturdis.restore import snapshot
 from sturdis.restore.prove import prove

@@ -14,16 +14,16 @@ from msgspec.structs import replace
 from sturdis import formats
 from sturdis.address import Address
 from sturdis.archive import layout, lease, notices, segments
+from sturdis.archive.exports import records, taking
+from sturdis.archive.exports.run import Exported, Exporter
 from sturdis.archive.keys import using_keys
 from sturdis.archive.prune import DAY_MS
 from sturdis.archive.schedule import Schedule
 from sturdis.archive.stores.key_periods import MAGIC
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.maintenance import Policy, Round
+from sturdis.archive.stream.writer.maintenance import Policy, Round
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError
-from sturdis.exports import records, taking
-from sturdis.exports.run import Exported, Exporter
 from sturdis.local import clock
 from sturdis.reach.server import at_address
 from sturdis.restore.maintenance import maintain

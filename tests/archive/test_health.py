@@ -8,10 +8,10 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.archive import layout, run, segments
-from sturdis.archive.loss import shrinkage
 from sturdis.archive.notices import Followed, Interrupted, Recovered, Shrunk, Stored
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream import NOISE_BYTES
+from sturdis.archive.stream.loss import shrinkage
+from sturdis.archive.stream.wire import NOISE_BYTES
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 from sturdis.local import clock
 from sturdis.redis.client import Link

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis import formats
-from sturdis.archive.loss import losses
-from sturdis.archive.loss.losses import Comparison, Events, LostQueue
+from sturdis.archive import losses
+from sturdis.archive.losses import Comparison, Events, LostQueue
 from sturdis.bullmq.queues import Queue
 
 pytestmark = pytest.mark.pure

@@ -8,7 +8,7 @@ from sturdis.address import Address
 from sturdis.archive import run, segments
 from sturdis.archive.notices import Followed, Proven, Removed, Renewed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.maintenance import (
+from sturdis.archive.stream.writer.maintenance import (
     DAY_SECONDS,
     REPLAY_BYTES,
     Baseline,

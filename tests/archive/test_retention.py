@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.archive import layout, retention
+from sturdis.archive import layout
 from sturdis.archive.layout import BEGUN, RECORD, SEGMENT, SNAPSHOT, Place
+from sturdis.archive.stream import retention
 from sturdis.errors import ArchiveError
 from sturdis.restore import plan
 from sturdis.restore.plan import AtTime

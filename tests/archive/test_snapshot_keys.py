@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.archive.loss import snapshot_keys
-from sturdis.archive.loss.snapshot_keys import Key
+from sturdis.archive.stream.loss import snapshot_keys
+from sturdis.archive.stream.loss.snapshot_keys import Key
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
 

@@ -10,12 +10,12 @@ from pyrage import x25519
 
 from sturdis.address import Address
 from sturdis.archive import lease, run, schedule, segments, status
+from sturdis.archive.exports import inventory, taking
+from sturdis.archive.exports.run import Exporter
 from sturdis.archive.layout import Proof
 from sturdis.archive.notices import Followed, MaintenanceFailed, Proven, Removed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.maintenance import Policy, Round
-from sturdis.exports import inventory, taking
-from sturdis.exports.run import Exporter
+from sturdis.archive.stream.writer.maintenance import Policy, Round
 from sturdis.local import clock
 from sturdis.reach.server import at_address
 from sturdis.restore import points, snapshot

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.aof.scan import scan
-from sturdis.archive import stream
-from sturdis.archive.stream import Pending, StreamError
+from sturdis.archive.stream import wire
+from sturdis.archive.stream.wire import Pending, StreamError
 from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, pieces
 
 pytestmark = pytest.mark.pure
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.pure
 SET = command(b"SET", b"k", b"v")
 PING = command(b"PING")
 GETACK = command(b"REPLCONF", b"GETACK", b"*")
-SELECT = st.integers(0, 20).map(stream.select)
+SELECT = st.integers(0, 20).map(wire.select)
 UNITS = st.lists(st.one_of(COMMANDS, TRANSACTIONS, SELECT, st.just(PING)), max_size=8)
 CUTS = st.lists(st.integers(0, 10_000), max_size=6)
 
@@ -51,7 +51,7 @@ def test_taking_between_chunks_loses_nothing(units, cuts):
     ("chunk", "has_data"),
     [
         (b"", False),
-        (PING + GETACK + stream.select(3) + command(b"publish", b"c", b"m"), False),
+        (PING + GETACK + wire.select(3) + command(b"publish", b"c", b"m"), False),
         (MULTI + PING + EXEC, False),
         (SET + PING, True),
         (MULTI + SET + EXEC, True),
@@ -69,7 +69,7 @@ def test_ack_request_is_pending_until_the_next_write():
 
 
 def test_segment_records_its_first_and_last_database():
-    pending = fed(SET + stream.select(12) + SET, MULTI + stream.select(7), db=5)
+    pending = fed(SET + wire.select(12) + SET, MULTI + wire.select(7), db=5)
     assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
     pending.take()
     pending.feed(SET + EXEC)
@@ -85,17 +85,17 @@ def test_rejects_malformed_commands(wrong):
 @pytest.mark.slow
 @given(UNITS)
 def test_every_command_is_read_with_its_unit_and_database(units):
-    body = stream.select(3) + b"".join(units)
-    found = list(stream.commands(body))
+    body = wire.select(3) + b"".join(units)
+    found = list(wire.commands(body))
     assert b"".join(command(*one.words) for one in found) == body
     assert {one.start for one in found} <= {
-        len(stream.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
+        len(wire.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
     } | {0}
 
 
 def test_finds_last_flush_and_ignores_its_name_in_values():
     flush = command(b"flushall", b"ASYNC")
     named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
-    assert stream.last_flush(SET + named) is None
-    assert stream.last_flush(SET + flush + named) == len(SET)
-    assert stream.last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)
+    assert wire.last_flush(SET + named) is None
+    assert wire.last_flush(SET + flush + named) == len(SET)
+    assert wire.last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)

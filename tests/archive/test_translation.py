@@ -6,9 +6,9 @@ import hiredis
 import pytest
 
 from sturdis.address import Address
-from sturdis.archive import newer_commands
-from sturdis.archive.stream_commands import commands
-from sturdis.archive.translation import Translator
+from sturdis.archive.stream import newer_commands
+from sturdis.archive.stream.parsing import commands
+from sturdis.archive.stream.translation import Translator
 from sturdis.rdb.writer import encode_length
 from sturdis.redis.client import Link
 from sturdis.repair.scratch_server import write_commands

@@ -70,6 +70,8 @@ def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     follower.follow(MAILS, last)
     assert read(follower, masters) == []
     key = MAILS.key("events")
+    if gap == "trimmed" and is_idle:
+        emit(server, 9)  # to trim what was read is no gap
     damage = {"trimmed": ("XTRIM", key, "MAXLEN", 0), "reset": ("DEL", key)}
     server.call(*damage.get(gap, ("XDEL", key, last)))
     if is_idle:

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from sturdis import formats
-from sturdis.archive.loss import review
+from sturdis.archive.exports.journal import segments
+from sturdis.archive.exports.records import Record
 from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.exports.journal import segments
-from sturdis.exports.records import Record
+from sturdis.archive.stream.loss import review
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED
 from tests.promises.journal_samples import BULL_QUEUE, json_lines

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
+from sturdis.archive.exports import taking
 from sturdis.archive.stores.opening import open_store
 from sturdis.bullmq.queues import Queue
-from sturdis.exports import taking
 from sturdis.jobs import lists
 from sturdis.metrics.source import MetricsSource
 from sturdis.queues.check import run as check

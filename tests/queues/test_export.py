@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 from sturdis.address import Address
+from sturdis.archive.exports import taking
 from sturdis.archive.stores.opening import open_store
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import OutputError
-from sturdis.exports import taking
 from sturdis.jobs.lists import ListWalk
 from sturdis.queues.export_run import export
 from sturdis.reach.server import at_address

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.address import Address
+from sturdis.archive.exports.journal import capture
+from sturdis.archive.exports.journal.segments import Block
 from sturdis.bullmq.events import parse
 from sturdis.bullmq.queues import Queue
-from sturdis.exports.journal import capture
-from sturdis.exports.journal.segments import Block
 from sturdis.jobs import reader
 from sturdis.jobs.follow import Follower
 from sturdis.queues import export_run

@@ -6,9 +6,9 @@ import os
 import pytest
 
 from sturdis import servers
-from sturdis.archive import limits
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
+from sturdis.archive.stream import limits
 from sturdis.drill.events import Done
 from sturdis.drill.ledger import Fate
 from sturdis.errors import TargetError

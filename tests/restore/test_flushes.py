@@ -6,7 +6,7 @@ import pytest
 
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream_commands import Unit
+from sturdis.archive.stream.parsing import Unit
 from sturdis.restore import flushes
 from tests.support.archives import SETTINGS, archiving, restore, wait_until_stored
 from tests.support.running import sturdis

@@ -14,7 +14,7 @@ from sturdis.archive import run as archive
 from sturdis.archive import segments
 from sturdis.archive.notices import Followed, Proven, RestoreLimited, SnapshotBegun
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.maintenance import Policy, Round
+from sturdis.archive.stream.writer.maintenance import Policy, Round
 from sturdis.errors import DataError
 from sturdis.restore import prove, run
 from sturdis.restore.maintenance import maintain

@@ -10,13 +10,14 @@ from typing import Any
 from sturdis import liveness
 from sturdis.address import Address
 from sturdis.archive import run as archive
-from sturdis.archive import segments, stream
+from sturdis.archive import segments
 from sturdis.archive.layout import Place, SegmentHead, SegmentObject
 from sturdis.archive.notices import MaintenanceFailed, Notice, Stored
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import succession
-from sturdis.archive.writer.archiver import Archiver
-from sturdis.archive.writer.merging import Merging
+from sturdis.archive.stream import wire
+from sturdis.archive.stream.writer import succession
+from sturdis.archive.stream.writer.archiver import Archiver
+from sturdis.archive.stream.writer.merging import Merging
 from sturdis.errors import SturdisError
 from sturdis.local import clock
 from sturdis.redis.client import Link
@@ -136,7 +137,7 @@ def end_with_clock_ahead(store: Store) -> int:
         succession.position_at_end(store, segments.chains(store)),
         clock.now_ms() + 7_200_000,
     )
-    body = stream.select(at.db)
+    body = wire.select(at.db)
     head = SegmentHead(
         at.number, at.history, at.offset, at.offset, at.db, time_ms, at.previous, len(body)
     )

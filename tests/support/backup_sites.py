@@ -7,12 +7,12 @@ import subprocess
 from contextlib import contextmanager
 
 from sturdis.archive import run, segments
-from sturdis.archive.loss import shrinkage
+from sturdis.archive.exports import inventory, storage, taking
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
+from sturdis.archive.stream.loss import shrinkage
 from sturdis.bullmq.events import order
 from sturdis.bullmq.queues import Queue
-from sturdis.exports import inventory, storage, taking
 from sturdis.local import clock
 from sturdis.reach.server import at_address
 from tests import tiers

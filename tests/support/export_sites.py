@@ -4,8 +4,8 @@ import json
 import subprocess
 from contextlib import contextmanager
 
+from sturdis.archive.exports import storage, taking
 from sturdis.archive.stores.opening import open_store
-from sturdis.exports import storage, taking
 from sturdis.local import clock
 from sturdis.reach.server import at_address
 from tests import tiers

@@ -15,7 +15,7 @@ from threading import Event
 from bullmq import Queue
 
 from sturdis.address import Address
-from sturdis.archive.primary import Primary
+from sturdis.archive.stream.primary import Primary
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply
 from tests.support.alert_cases import QUEUES

@@ -6,10 +6,10 @@ import threading
 from contextlib import contextmanager
 from queue import SimpleQueue
 
+from sturdis.archive.exports import inventory, storage
+from sturdis.archive.exports.journal import segments
+from sturdis.archive.exports.run import Exported, Exporter
 from sturdis.archive.stores.opening import open_store
-from sturdis.exports import inventory, storage
-from sturdis.exports.journal import segments
-from sturdis.exports.run import Exported, Exporter
 from sturdis.reach.server import at_address
 from tests import tiers
 from tests.support import SUPPORT

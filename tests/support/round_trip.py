@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 
+from sturdis.archive.exports import taking
+from sturdis.archive.exports.changes import Baseline
+from sturdis.archive.exports.journal.recorder import USUAL, Recorder
 from sturdis.archive.notices import Followed
 from sturdis.archive.stores.opening import open_store
-from sturdis.exports import taking
-from sturdis.exports.changes import Baseline
-from sturdis.exports.journal.recorder import USUAL, Recorder
 from sturdis.local import binaries
 from sturdis.reach.server import at_address
 from tests import tiers

@@ -13,12 +13,12 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from sturdis.archive.inventory import ArchivedChain
+from sturdis.archive.exports.run import Exported, Exporter, Lost
 from sturdis.archive.layout import Proof
 from sturdis.archive.stores.opening import open_store
+from sturdis.archive.stream.inventory import ArchivedChain
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import SturdisError, UsageError
-from sturdis.exports.run import Exported, Exporter, Lost
 from sturdis.local import clock
 from sturdis.metrics import server as of_server
 from sturdis.metrics.samples import QUEUE_METRICS

@@ -14,9 +14,9 @@ from sturdis.archive.status import count_archivers
 from sturdis.archive.stores.opening import open_store
 from sturdis.doctor.observe.queues import SMALL_SERVER
 from sturdis.local import clock
-from sturdis.recover.from_stream import wait_for_archiver
 from sturdis.redis import known_queues
 from sturdis.redis.client import Link
+from sturdis.restore.queues.from_stream import wait_for_archiver
 from sturdis.target import TargetRequest
 from sturdis.watch.history import HOUR
 from sturdis.watch.message import Message

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from sturdis.commands import PLAIN, Commands
+from sturdis.invocation import pod_namespace
 
 if TYPE_CHECKING:
     from sturdis.reach.reached import Reached
@@ -34,3 +35,13 @@ class Advice(Struct, frozen=True):
         """Return `sturdis archive TASK TARGET STORE`."""
         target = [self.target] if self.target else []
         return PLAIN.sturdis("archive", task, *self.options, *target, self.store)
+
+
+def list_losses(advice: Advice) -> str:
+    """Return the `restore` command that lists the losses and asks which to undo.
+
+    It is empty in Kubernetes, where `restore --context` without queues would replace all data.
+    """
+    if not advice.target or pod_namespace():
+        return ""
+    return PLAIN.sturdis("restore", advice.store, "--into", advice.target, *advice.options)

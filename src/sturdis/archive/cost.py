@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from sturdis.archive import lease
-from sturdis.archive.writer import archiver, merging, session
+from sturdis.archive.stream.writer import archiver, merging, session
 
 DAY_SECONDS = 86_400
 

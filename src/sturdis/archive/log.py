@@ -10,13 +10,13 @@ from msgspec import Struct
 from sturdis import former
 from sturdis.archive import layout, segments
 from sturdis.archive.layout import Chain, Segment
-from sturdis.archive.loss import accident_index, deletions
-from sturdis.archive.loss.accident_index import Index
-from sturdis.archive.loss.deletions import ACCIDENTS, FLUSHES, Detector, Event
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
-from sturdis.archive.stream_commands import StreamCommand, commands, units
+from sturdis.archive.stream.loss import accident_index, deletions
+from sturdis.archive.stream.loss.accident_index import Index
+from sturdis.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Detector, Event
+from sturdis.archive.stream.parsing import StreamCommand, commands, units
 from sturdis.errors import ArchiveError
 
 

@@ -4,14 +4,15 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from sturdis.archive import layout, retention, segments
+from sturdis.archive import layout, segments
 from sturdis.archive.layout import Chain
-from sturdis.archive.loss import review, shrinkage
-from sturdis.archive.loss.shrinkage import Shrinkage
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.key_periods import UNREADABLE
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
+from sturdis.archive.stream import retention
+from sturdis.archive.stream.loss import review, shrinkage
+from sturdis.archive.stream.loss.shrinkage import Shrinkage
 from sturdis.errors import suppress_codes
 from sturdis.local import clock
 

@@ -13,20 +13,21 @@ from msgspec.structs import replace
 
 from sturdis import replies
 from sturdis.address import Address
-from sturdis.archive import damage, layout, lease, limits, segments
+from sturdis.archive import layout, lease, segments
 from sturdis.archive.advice import Advice
 from sturdis.archive.faults import Fault
-from sturdis.archive.inventory import ArchivedChain, describe
 from sturdis.archive.layout import Chain, Proof
 from sturdis.archive.lease import ArchiverRecord
-from sturdis.archive.loss import shrinkage
-from sturdis.archive.loss.losses import QuietLoss
-from sturdis.archive.loss.shrinkage import Shrinkage
-from sturdis.archive.primary import USE_EXPORTS, Continued, Primary, lost_master
+from sturdis.archive.losses import QuietLoss
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
-from sturdis.archive.stream import NOISE_BYTES, Pending, StreamError
-from sturdis.archive.writer import replicas, stamps
+from sturdis.archive.stream import damage, limits
+from sturdis.archive.stream.inventory import ArchivedChain, describe
+from sturdis.archive.stream.loss import shrinkage
+from sturdis.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.archive.stream.primary import USE_EXPORTS, Continued, Primary, lost_master
+from sturdis.archive.stream.wire import NOISE_BYTES, Pending, StreamError
+from sturdis.archive.stream.writer import replicas, stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.local import clock

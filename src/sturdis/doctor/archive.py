@@ -7,13 +7,12 @@ from msgspec.structs import replace
 
 from sturdis import replies, units
 from sturdis.archive import keys, status
-from sturdis.archive.advice import Advice
+from sturdis.archive.advice import Advice, list_losses
 from sturdis.archive.faults import Fault
-from sturdis.archive.primary import lost_master
+from sturdis.archive.interface import Loss, Status
+from sturdis.archive.kinds import open_backup
 from sturdis.archive.stores.opening import is_bucket
-from sturdis.backup.advice import list_losses
-from sturdis.backup.interface import Loss, Status
-from sturdis.backup.kinds import open_backup
+from sturdis.archive.stream.primary import lost_master
 from sturdis.bullmq import expectations
 from sturdis.bullmq.expectations import Expectations
 from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, ranked
@@ -60,7 +59,7 @@ def with_deployed_archive(
     found: Diagnoses, cluster: "Cluster", spec: Spec, archiver: Manifest | None
 ) -> Diagnoses:
     """Add what `archive status` finds in `archiver`, the pod that backs up a deployment."""
-    from sturdis.backup import deployed
+    from sturdis.archive import deployed
     from sturdis.kubernetes.troubles import container_statuses
 
     if not spec.archive.store:

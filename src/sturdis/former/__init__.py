@@ -15,7 +15,7 @@ import functools
 import sys
 import warnings
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 PACKAGE = "sturdis"
@@ -59,8 +59,10 @@ def forward(name: str) -> None:
     def find(attribute: str) -> object:
         if attribute == "__all__":
             return sorted(_public(module))
-        # The import system asks every module for names such as `__path__`.
-        home, current = (name, attribute) if attribute[:2] == "__" else today(name, attribute)
+        # The import system asks every module for names such as `__path__`, and for submodules.
+        folders = vars(module).get("__path__", ())
+        is_own = attribute[:2] == "__" or (folders and PathFinder.find_spec(attribute, folders))
+        home, current = (name, attribute) if is_own else today(name, attribute)
         if (home, current) == (name, attribute) or not hasattr(import_module(home), current):
             raise AttributeError(f"module {name!r} has no attribute {attribute!r}", name=attribute)
         advice = "see docs/upgrading.md" if home.startswith(ADAPTERS) else f"use {home}.{current}"

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
+from sturdis.archive.exports.backup import ExportsBackup
 from sturdis.archive.prune import Expired
 from sturdis.archive.stores.store import Store
-from sturdis.backup.exports import ExportsBackup
 from sturdis.cli.archive import results as backup
 from sturdis.cli.shared.output import Output
 from sturdis.target import TargetRequest

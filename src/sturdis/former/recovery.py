@@ -7,14 +7,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import units
+from sturdis.archive.exports import retention, storage
+from sturdis.archive.exports.records import Listing, Loss, QueueState, Record
 from sturdis.archive.layout import shown_time
-from sturdis.archive.loss.deletions import Event
 from sturdis.archive.stores.folder_store import FolderStore
 from sturdis.archive.stores.store import Store
+from sturdis.archive.stream.loss.deletions import Event
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.errors import ArchiveError
-from sturdis.exports import retention, storage
-from sturdis.exports.records import Listing, Loss, QueueState, Record
 from sturdis.invocation import sturdis
 from sturdis.jobs import restore_file, rules
 from sturdis.jobs.export_format import JobLine, to_bytes, to_text
@@ -22,12 +22,12 @@ from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
 from sturdis.jobs.restore.conflicts import Conflict, JobKey
 from sturdis.local.temporary import temporary_folder
 from sturdis.queues.undo_file import Export
-from sturdis.recover import choice, events, exports, missing, stream
-from sturdis.recover.outcomes import Options, Outcome
-from sturdis.recover.replay import Scratch
 from sturdis.redis.client import Link
 from sturdis.restore import plan
 from sturdis.restore.fetching import Tell
+from sturdis.restore.queues import choice, events, exports, missing, stream
+from sturdis.restore.queues.outcomes import Options, Outcome
+from sturdis.restore.queues.replay import Scratch
 
 EXAMPLES, PAGE = 8, 500
 

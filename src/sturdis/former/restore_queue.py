@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from sturdis.archive.kinds import open_backup
 from sturdis.archive.stores.store import Store
-from sturdis.backup.kinds import open_backup
 from sturdis.bullmq.queues import Queue
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.restore.jobs import Choices
@@ -14,11 +14,11 @@ from sturdis.cli.shared.output import Output
 from sturdis.former.recovery import Recovered
 from sturdis.jobs.rules import Policy
 from sturdis.reach.reached import Reached
-from sturdis.recover import run as recover
-from sturdis.recover.outcomes import Options
-from sturdis.recover.stream import UndoRequest
 from sturdis.redis.client import Link
 from sturdis.restore.plan import Wanted
+from sturdis.restore.queues import run as recover
+from sturdis.restore.queues.outcomes import Options
+from sturdis.restore.queues.stream import UndoRequest
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,8 @@ from sturdis.archive import layout, segments
 from sturdis.archive.layout import Chain, SegmentHead, SnapshotRecord, shown_time
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import stamps
-from sturdis.archive.writer.stamps import TOLERANCE_MS, Stamp
+from sturdis.archive.stream.writer import stamps
+from sturdis.archive.stream.writer.stamps import TOLERANCE_MS, Stamp
 from sturdis.errors import suppress_codes
 from sturdis.invocation import sturdis
 from sturdis.local import clock

@@ -15,13 +15,15 @@ import hiredis
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.aof import guard, resp
 from sturdis.aof.copying import CopyProgress
 from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
-from sturdis.archive import layout, segments, stream
+from sturdis.archive import layout, segments
 from sturdis.archive.layout import Segment, SnapshotRecord
 from sturdis.archive.stores.store import Store
-from sturdis.archive.translation import Translator
+from sturdis.archive.stream import wire
+from sturdis.archive.stream.translation import Translator
 from sturdis.errors import ArchiveError
 from sturdis.restore import plan
 from sturdis.restore.plan import Selection
@@ -270,9 +272,12 @@ def _up_to_point(segment: Segment, selection: Selection, before: Fetched) -> tup
         return b"", replace(before, is_latest=False)
     body, end = segment.body, head.end
     if until is not None and until < head.end:
-        pending = stream.Pending(0, 0)
+        pending = wire.Pending(0, 0)
         pending.feed(body[: segment.prefix + until - head.start])
         body, end = body[: pending.end], head.start + pending.end - segment.prefix
     is_latest = before.is_latest and end == head.end
     position = layout.position(head.history, end)
     return body, Fetched(before.record, position, head.time_ms, before.segments + 1, is_latest)
+
+
+former.forward(__name__)

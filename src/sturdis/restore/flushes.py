@@ -5,8 +5,8 @@ from functools import cache
 
 from msgspec import Struct
 
-from sturdis.archive.loss.deletions import Event
-from sturdis.archive.stream_commands import Unit, Write
+from sturdis.archive.stream.loss.deletions import Event
+from sturdis.archive.stream.parsing import Unit, Write
 
 Identity = tuple[str, int, int | None]
 """The position of a flush and its database; a transaction may flush several."""

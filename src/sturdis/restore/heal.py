@@ -5,9 +5,10 @@ from pathlib import Path
 
 from sturdis.aof import guard
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import damage, segments
+from sturdis.archive import segments
 from sturdis.archive.layout import shown_time
 from sturdis.archive.stores.opening import open_store
+from sturdis.archive.stream import damage
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError
 from sturdis.local import archives, data_folder, members

@@ -1,6 +1,6 @@
 """One round of maintenance: run a test restore, add a snapshot, and prune.
 
-archive/writer/maintenance.py runs this module as a child process.
+archive/stream/writer/maintenance.py runs this module as a child process.
 """
 
 import os
@@ -13,13 +13,14 @@ from pathlib import Path
 import msgspec
 
 from sturdis import invocation, replies, units
-from sturdis.archive import damage, schedule, segments
+from sturdis.archive import schedule, segments
 from sturdis.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
 from sturdis.archive.prune import remove_expired
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer import merging
-from sturdis.archive.writer.maintenance import Outcome, Round
+from sturdis.archive.stream import damage
+from sturdis.archive.stream.writer import merging
+from sturdis.archive.stream.writer.maintenance import Outcome, Round
 from sturdis.errors import ServerError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.redis import client

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sturdis import servers
 from sturdis.archive import layout
 from sturdis.archive.layout import Chain, Place, SegmentObject, shown_time
-from sturdis.archive.loss.deletions import ACCIDENTS
+from sturdis.archive.stream.loss.deletions import ACCIDENTS
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.invocation import sturdis
 from sturdis.restore import times

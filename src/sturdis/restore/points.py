@@ -12,15 +12,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import segments, stream
+from sturdis.archive import segments
 from sturdis.archive.layout import Chain, Place, Segment, SegmentObject
-from sturdis.archive.loss import shrinkage
-from sturdis.archive.loss.accident_index import Index, between
-from sturdis.archive.loss.deletions import ACCIDENTS, FLUSHES, Event, grouped
-from sturdis.archive.loss.shrinkage import Shrinkage
 from sturdis.archive.stores import encryption
 from sturdis.archive.stores.store import Store
-from sturdis.archive.stream_commands import units
+from sturdis.archive.stream import wire
+from sturdis.archive.stream.loss import shrinkage
+from sturdis.archive.stream.loss.accident_index import Index, between
+from sturdis.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Event, grouped
+from sturdis.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.archive.stream.parsing import units
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import ArchiveError, UsageError, suppress_codes
 from sturdis.invocation import sturdis
@@ -152,7 +153,7 @@ def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
     near = [stored for stored in chain.segments if stored.place.offset < offset][-1:]
     for segment in segments.read_segments(store, chain, near):
         if segment.head.start < offset <= segment.head.end:
-            pending, size = stream.Pending(0, 0), segment.prefix + offset - segment.head.start
+            pending, size = wire.Pending(0, 0), segment.prefix + offset - segment.head.start
             pending.feed(segment.body[:size])
             return pending.end == size
     return False

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.address import Address
 from sturdis.aof.copying import CopyProgress
-from sturdis.archive import damage, layout, segments, status
+from sturdis.archive import layout, segments, status
 from sturdis.archive.stores.opening import open_store
 from sturdis.archive.stores.store import Store
+from sturdis.archive.stream import damage
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.facts import Unseen

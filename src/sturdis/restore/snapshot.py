@@ -12,9 +12,9 @@ from msgspec import Struct
 from sturdis import servers
 from sturdis.archive import segments
 from sturdis.archive.layout import Chain, Place, Segment, SnapshotRecord
-from sturdis.archive.primary import Primary
 from sturdis.archive.segments import SnapshotUpload
 from sturdis.archive.stores.store import Store, exists
+from sturdis.archive.stream.primary import Primary
 from sturdis.copy.folder import CopyFolder
 from sturdis.errors import DataError, ServerError
 from sturdis.invocation import sturdis

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from sturdis import spec as specs
 from sturdis.address import Address
-from sturdis.archive.limits import with_limits
 from sturdis.archive.notices import Followed, Notice
 from sturdis.archive.stores.store import Store
-from sturdis.archive.writer.archiver import Archiver, beside
-from sturdis.archive.writer.maintenance import Maintenance, Policy
+from sturdis.archive.stream.limits import with_limits
+from sturdis.archive.stream.writer.archiver import Archiver, beside
+from sturdis.archive.stream.writer.maintenance import Maintenance, Policy
 from sturdis.errors import UsageError
 from sturdis.local import archives
 from sturdis.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED

@@ -7,13 +7,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import address
-from sturdis.archive import layout, lease
-from sturdis.archive.advice import Advice
-from sturdis.archive.inventory import ArchivedChain
-from sturdis.archive.loss import deletions, losses
-from sturdis.backup.advice import list_losses
-from sturdis.backup.interface import Deletions, Loss
-from sturdis.backup.kinds import open_backup
+from sturdis.archive import layout, lease, losses
+from sturdis.archive.advice import Advice, list_losses
+from sturdis.archive.interface import Deletions, Loss
+from sturdis.archive.kinds import open_backup
+from sturdis.archive.stream.inventory import ArchivedChain
+from sturdis.archive.stream.loss import deletions
 from sturdis.bullmq.expectations import Expectations
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.commands import PLAIN

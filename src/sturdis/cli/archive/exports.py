@@ -7,15 +7,15 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from sturdis.archive import notices
+from sturdis.archive.exports import cost
+from sturdis.archive.exports.backup import content, describe_proof, limits, record_values
+from sturdis.archive.exports.run import Exported, Exporter, Lost, Missed, Notice
 from sturdis.archive.heartbeat import Beat, beating
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.maintenance import Policy
-from sturdis.backup.exports import content, describe_proof, limits, record_values
+from sturdis.archive.stream.writer.maintenance import Policy
 from sturdis.cli.archive.notices import cost_lines, cost_values, printing
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError
-from sturdis.exports import cost
-from sturdis.exports.run import Exported, Exporter, Lost, Missed, Notice
 from sturdis.local import ports, signals
 from sturdis.reach.server import at_address
 from sturdis.target import TargetRequest
@@ -35,6 +35,7 @@ def run(
     adopt: bool,
     maintenance: Policy | None,
     metrics: tuple[str, int] | None,
+    full_every: float | None = None,
     beat: Beat | None = None,
     **options: Any,
 ) -> None:
@@ -45,8 +46,9 @@ def run(
     store, server = open_store(address), at_address(target, reads_only=True)
     stop, notify = threading.Event(), _printing(output)
     exporter = Exporter(
-        server, store, notify, every=every, adopt=adopt, maintenance=maintenance, **options
-    )
+        server, store, notify, every=every, full_every=full_every, adopt=adopt,
+        maintenance=maintenance, **options,
+    )  # fmt: skip
     with (
         signals.stopping(stop),
         _serving(output, exporter, *metrics) if metrics else nullcontext(),

@@ -14,7 +14,7 @@ from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
     from sturdis.archive.log import Logged
-    from sturdis.archive.stream_commands import StreamCommand
+    from sturdis.archive.stream.parsing import StreamCommand
 
 
 @click.command("log", cls=FoldingCommand)
@@ -43,8 +43,8 @@ def log_command(
     """
     from sturdis.archive import log
     from sturdis.archive.layout import shown_time
-    from sturdis.archive.loss.deletions import Event
-    from sturdis.archive.stream_commands import NOISE
+    from sturdis.archive.stream.loss.deletions import Event
+    from sturdis.archive.stream.parsing import NOISE
 
     wants_commands = raw or job is not None or name is not None
     if accidents and wants_commands:

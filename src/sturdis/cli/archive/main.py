@@ -50,7 +50,7 @@ def status_command(output: Output, source: Source) -> int:
 
     With exports: the last one is missing, the next is overdue, or lost jobs are not back.
     """
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     target = source.server_if_known(output, "status")
@@ -74,7 +74,7 @@ def accept_command(output: Output, store: str, queue: tuple[str, ...], point: st
     `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
     jobs are pruned once they leave the retention.
     """
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     backup.accept(output, open_backup(store), queue, point)
@@ -86,7 +86,7 @@ def accept_command(output: Output, store: str, queue: tuple[str, ...], point: st
 @click.pass_obj
 def list_command(output: Output, store: str) -> None:
     """List the time ranges that can be restored."""
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     backup.list_points(output, open_backup(store))
@@ -103,7 +103,7 @@ def verify_command(output: Output, store: str) -> int:
     archiver has taken a new snapshot, which it does by itself. Exit status 3: no damage was found,
     but some objects need a key that was not given.
     """
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     return backup.verify(output, open_backup(store))
@@ -125,7 +125,7 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
     state. Exit status 1: they differ. The result is stored for `archive status`. Of exports, the
     last is restored and compared with its own counts.
     """
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     target = source.server(output, "prove")
@@ -180,9 +180,9 @@ def prune_command(
     """
     import msgspec
 
+    from sturdis.archive.kinds import open_backup
     from sturdis.archive.layout import shown_time
     from sturdis.archive.prune import DAY_MS
-    from sturdis.backup.kinds import open_backup
     from sturdis.cli.archive import results as backup
 
     if (keep is None) == (days is None) or keep == 0:

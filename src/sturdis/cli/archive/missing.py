@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from sturdis.archive.advice import Advice
-    from sturdis.recover.missing import Group, Report
+    from sturdis.restore.queues.missing import Group, Report
 
 SHOWN = 5
 """Ids that are printed for each state; JSON has all."""
@@ -96,12 +96,12 @@ def command(
     missing, or `status` reports a loss.
     """
     from sturdis.archive.advice import Advice
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.restore.queues import wait_for_archiver
     from sturdis.jobs.rules import Policy
     from sturdis.local import signals
     from sturdis.reach.server import at_address
-    from sturdis.recover import missing, missing_exports
+    from sturdis.restore.queues import missing, missing_exports
 
     policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from sturdis import units
+from sturdis.archive.interface import Backup, Point, Status
 from sturdis.archive.prune import Expired
-from sturdis.backup.interface import Backup, Point, Status
 from sturdis.cli.archive import encryption as archive_encryption
 from sturdis.cli.shared.output import Output, hanging, is_terminal, paint
 from sturdis.cli.shared.progress import LiveLine, show_copying, shown_meanwhile
@@ -111,7 +111,9 @@ def _verified_text(point: Point) -> str:
 
 def prove(output: Output, backup: Backup, target: TargetRequest, program: str | None) -> int:
     """Test-restore the latest point, print the result, and return the exit status."""
-    result = backup.prove(target, program, show_copying)
+    from sturdis.restore.proofs import of_backup
+
+    result = of_backup(backup, target, program, show_copying)
     if output.json:
         output.value(result.values)
     elif result.differences:

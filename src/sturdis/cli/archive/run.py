@@ -19,7 +19,7 @@ from sturdis.errors import ArchiveError, SturdisError, UsageError
 if TYPE_CHECKING:
     from sturdis.archive.heartbeat import Beat
     from sturdis.archive.notices import Notice
-    from sturdis.archive.writer.maintenance import Policy
+    from sturdis.archive.stream.writer.maintenance import Policy
 
 LONGEST_WAIT_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
@@ -131,7 +131,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     With --exports it only reads, and covers the queues alone, on all masters. It follows their
     events, and stores each new job within a second. Only queues can be restored from such a store.
     """
-    from sturdis.archive.writer.maintenance import Policy
+    from sturdis.archive.stream.writer.maintenance import Policy
 
     ctx = click.get_current_context()
     _refuse_ineffective(ctx.params)
@@ -167,8 +167,8 @@ def _follow_if_possible(
     output: Output, source: Source, policy: "Policy | None", options: Mapping[str, Any]
 ) -> bool:
     """Archive the replication stream; return False if exports are to take its place."""
+    from sturdis.archive.exports import storage
     from sturdis.archive.stores.opening import open_store
-    from sturdis.exports import storage
 
     needs_replica = options["serve"] is not None or options["max_loss"] is not None
     try:

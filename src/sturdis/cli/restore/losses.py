@@ -6,13 +6,13 @@ from dataclasses import dataclass
 import click
 
 from sturdis import units
-from sturdis.archive.loss.losses import restore_command, target_for
-from sturdis.backup.interface import Loss, Status
+from sturdis.archive.interface import Loss, Status
+from sturdis.archive.losses import restore_command, target_for
 from sturdis.bullmq.queues import queue_values
 from sturdis.cli.shared.output import Output, hanging
 from sturdis.errors import UsageError
-from sturdis.recover.offer import Offer
 from sturdis.restore import times
+from sturdis.restore.queues.offer import Offer
 
 SHOWN_QUEUES = 5
 """Maximum number of queues named for one loss; JSON has all."""

@@ -34,12 +34,12 @@ from sturdis.local import clock
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.backup.interface import Loss
+    from sturdis.archive.interface import Loss
     from sturdis.cli.restore.losses import Listing
     from sturdis.reach.reached import Reached
-    from sturdis.recover.run import Source
     from sturdis.restore.plan import Wanted
     from sturdis.restore.points import AmbiguousError, Resolved
+    from sturdis.restore.queues.run import Source
     from sturdis.restore.run import Destination, Restored
     from sturdis.target import TargetRequest
 
@@ -197,8 +197,8 @@ def _needs_queue(typed: _Typed) -> UsageError | None:
 
 def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
     """Restore all data into an empty server. Otherwise, or if there is none, offer the losses."""
-    from sturdis.recover import offer
     from sturdis.restore import plan
+    from sturdis.restore.queues import offer
 
     into = _needs_queue(typed) or _destination(typed)
     if isinstance(into, SturdisError):
@@ -239,7 +239,7 @@ def _destination(typed: _Typed) -> "Destination | SturdisError":
 def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "Listing":
     """Find the losses. If that fails, `obstacle` is the error to end with."""
     from sturdis.archive.advice import Advice
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.restore.losses import Listing
     from sturdis.reach.server import at_address
 
@@ -400,13 +400,13 @@ def _restore_queues(
 def _recover(output: Output, typed: _Typed, wanted: "Wanted", databases: set[int] | None) -> int:
     from msgspec.structs import replace
 
-    from sturdis.backup.kinds import open_backup
+    from sturdis.archive.kinds import open_backup
     from sturdis.cli.restore.queues import recover_queues
     from sturdis.jobs.rules import Policy
-    from sturdis.recover.other_databases import left_out
-    from sturdis.recover.outcomes import Options, Request
-    from sturdis.recover.run import source_of
     from sturdis.restore import points
+    from sturdis.restore.queues.other_databases import left_out
+    from sturdis.restore.queues.outcomes import Options, Request
+    from sturdis.restore.queues.run import source_of
 
     backup = open_backup(typed.store)
     source = source_of(backup, typed.store)
@@ -454,8 +454,8 @@ def _require_destination(typed: _Typed) -> None:
 
 
 def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
-    from sturdis.archive.damage import recording_damage
     from sturdis.archive.stores.opening import open_store
+    from sturdis.archive.stream.damage import recording_damage
     from sturdis.cli.restore import point
     from sturdis.restore import run
 
@@ -484,8 +484,8 @@ def _staged(
     output: Output, typed: _Typed, wanted: "Wanted", into: "Destination | None" = None
 ) -> Iterator[tuple["Restored", Callable[[], int]]]:
     """Load all data for a server. Yield it, and the function that asks, writes and prints."""
-    from sturdis.archive.damage import recording_damage
     from sturdis.archive.stores.opening import open_store
+    from sturdis.archive.stream.damage import recording_damage
     from sturdis.cli.restore import point
     from sturdis.restore import run
 

@@ -21,12 +21,12 @@ from sturdis.jobs.restore.plan import Plan
 from sturdis.local import signals
 from sturdis.local.temporary import temporary_folder
 from sturdis.reach.reached import Reached
-from sturdis.recover import from_stream, pauses
-from sturdis.recover.other_databases import LeftOut
-from sturdis.recover.outcomes import NAMED, SHOWN, Found, Outcome, Request
-from sturdis.recover.run import Source, note_restored
 from sturdis.redis.client import Link
 from sturdis.restore import times
+from sturdis.restore.queues import from_stream, pauses
+from sturdis.restore.queues.other_databases import LeftOut
+from sturdis.restore.queues.outcomes import NAMED, SHOWN, Found, Outcome, Request
+from sturdis.restore.queues.run import Source, note_restored
 
 FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
 """Given the restored queues, returns the losses in databases that the target does not cover."""

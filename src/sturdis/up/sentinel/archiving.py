@@ -7,7 +7,7 @@ from sturdis.address import Address
 from sturdis.archive import segments
 from sturdis.archive.notices import Notice
 from sturdis.archive.stores.opening import open_store
-from sturdis.archive.writer.replicas import ReplicaChoice
+from sturdis.archive.stream.writer.replicas import ReplicaChoice
 from sturdis.local import archives, members
 from sturdis.local.data_folder import AOF_FOLDER
 from sturdis.metrics.samples import Sample

@@ -1,1 +1,0 @@
-"""One interface for both kinds of backup: the replication stream, and exports."""
