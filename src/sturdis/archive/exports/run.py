@@ -43,6 +43,9 @@ PROMPT_EXPORTS = 6
 Further ones are delayed. Exports after a restore do not count.
 """
 
+GAP_EXPORTS = 4
+"""How many of those a gap may use. A queue that always has gaps must not delay an alarm."""
+
 POLL_SECONDS = 0.1
 
 FULL_EVERY, FULL_EVERY_IF_BILLED = 3600.0, 6 * 3600.0
@@ -117,7 +120,7 @@ class Exporter:
         is_incremental = full_every > (every or EVERY)
         self._baseline = Baseline(round(1000 * full_every) if is_incremental else 0)
         self._journal = Recorder(server, store, notify, BILLED if is_billed else USUAL)
-        self._start_times: deque[float] = deque(maxlen=1 if is_billed else PROMPT_EXPORTS)
+        self._start_times: deque[float] = deque(maxlen=PROMPT_EXPORTS)
         """When the last exports began."""
         self._reported_refusal = ""
         self._server, self._store, self._notify = server, store, notify
@@ -156,6 +159,7 @@ class Exporter:
             try:
                 self._journal.restore_seen.clear()
                 self._journal.export_wanted.clear()
+                self._journal.loss_suspected.clear()
                 record = self._export()
                 self._maintain(record)
                 self._wait_until_due(began, record.took_ms / 1000)
@@ -177,21 +181,23 @@ class Exporter:
     def _wait_until_due(self, began: float, took: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
         earliest = began + 2 * took  # the server rests for as long as it was read
-        next_allowed = (
-            self._start_times[0] + EVERY
-            if len(self._start_times) == self._start_times.maxlen
-            else earliest
-        )
         while True:
             self._journal.require_running()
             due = began + self._every
             if self._journal.restore_seen.is_set():
                 due = earliest
+            elif self._journal.loss_suspected.is_set():
+                due = min(due, self._next_allowed(PROMPT_EXPORTS))
             elif self._journal.export_wanted.is_set():
-                due = min(due, next_allowed)
+                due = min(due, self._next_allowed(GAP_EXPORTS))
             remaining = max(due, earliest) - time.monotonic()
             if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
                 return
+
+    def _next_allowed(self, exports: int) -> float:
+        """Return when the next export may begin, with at most this many in `EVERY` seconds."""
+        exports = 1 if self._is_billed else exports
+        return self._start_times[-exports] + EVERY if len(self._start_times) >= exports else 0
 
     def is_healthy(self) -> bool:
         """Return whether the backup is current and holds no loss; any thread may call this."""

@@ -167,7 +167,7 @@ def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         when = f"there at {since}, and not at {until}"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
-            when = f"taken by the {gap.cause} at {since}"
+            when = f"taken by the {gap.cause} seen at {since}"
         yield f"{paint('missing', 'red')}  {when}:"
         shown = [_line(group, ids) for group, ids in groups]
         yield from shown[:MOST_LINES]

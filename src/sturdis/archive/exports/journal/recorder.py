@@ -88,7 +88,7 @@ class Recorder:
         self, server: Reached, store: Store, notify: Callable[[notices.Notice], None], pace: Pace
     ) -> None:
         self._server, self._store, self._notify, self.pace = server, store, notify, pace
-        self.export_wanted = Event()
+        self.export_wanted, self.loss_suspected = Event(), Event()
         self.restore_seen = Event()
         """Triggers an export after a restore, before another accident erases the evidence."""
         self.uploader: Uploader | None = None
@@ -359,9 +359,10 @@ class Recorder:
             self._store_block(self._polled.popitem()[1])
         self._note_recovery()
         shrunk = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
-        if shrunk:
+        broken = [batch.queue for batch in batches if batch.gap in ("reset", "rollback")]
+        if shrunk or broken:
             self.export_wanted.set()
-        broken = (batch.queue for batch in batches if batch.gap in ("reset", "rollback"))
+            self.loss_suspected.set()
         self._suspect_queues = self._suspect_queues.union(shrunk, broken)
         if self._census.was_restored(
             masters, self._suspect_queues & {batch.queue for batch in batches}
@@ -417,6 +418,7 @@ class Recorder:
                 bulls[queue].block.gap = "reset"
                 bulls[queue].block.is_blind |= is_blind
                 self.export_wanted.set()
+                self.loss_suspected.set()
             self._last_ids[queue] = last_id
         readings |= capture.with_delayed_ids(masters, bulls)
 
