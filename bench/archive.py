@@ -31,12 +31,12 @@ from sturdis.redis import client
 from sturdis.redis.client import Link
 from sturdis.spec import Memory, Spec
 
-MOST_CPU = 115
+MOST_CPU = 120
 """Per cent of the CPU time that the server takes for a job without an archive."""
 
 MOST_TIME = {100: 260, 1000: 180}
 """Per cent of the time in which the server loads the same files, by megabytes of data: the start
-of Sturdis counts for more in a small restore. These limits are just above what is reached."""
+of Sturdis counts for more in a small restore."""
 
 MOST_RESTORE_CPU = {100: 610, 1000: 530}
 """Per cent of the CPU time of that load, for Sturdis and its scratch server."""

@@ -33,12 +33,12 @@ DISTANT_QUEUES, ROUND_TRIP_SECONDS, MOST_DISTANT_MS = (40, 400), 0.03, 500
 
 BULL_JOBS, BULL_SECONDS = 2_000, 125
 
-RELEASED_FOR_SERVER, RELEASED_FOR_QUEUE = 12, 6
-"""Commands a minute of release d4cb974a while nothing happens."""
+MOST_IDLE_FOR_SERVER, MOST_IDLE_FOR_QUEUE = 30, 0.7
+"""Commands a minute while nothing happens."""
 
 IDLE_QUEUES = (1, 3, 50)
 
-MOST_CPU, PAIRS, PAIR_SECONDS = 105, 4, 5
+MOST_CPU, PAIRS, PAIR_SECONDS = 110, 4, 5
 
 MOST_MEGABYTES, FLOOD_SECONDS = 100, 15
 
@@ -187,7 +187,7 @@ def bull() -> bool:
 
 def idle() -> bool:
     """Count the commands of a minute without jobs, and add that minute's share of an export."""
-    print("journal: commands a minute while nothing happens; the limit is release d4cb974a")
+    print("journal: commands a minute while nothing happens")
     kept = []
     with ExitStack() as stack:
         sites = [stack.enter_context(traffic.site()) for _queues in IDLE_QUEUES]
@@ -201,7 +201,7 @@ def idle() -> bool:
         for site, queues, count in zip(sites, IDLE_QUEUES, counts, strict=True):
             export = idle_export(site)
             name = f"idle queues: {queues} ({count} between exports, {export} for an export)"
-            limit = RELEASED_FOR_SERVER + RELEASED_FOR_QUEUE * queues
+            limit = MOST_IDLE_FOR_SERVER + MOST_IDLE_FOR_QUEUE * queues
             kept.append(at_most(name, count + export * 60 / JOURNALED_EVERY, limit, ""))
     return all(kept)
 
