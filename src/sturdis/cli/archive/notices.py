@@ -2,16 +2,19 @@
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 from msgspec import structs, to_builtins
 
 from sturdis import units
 from sturdis.archive import notices
-from sturdis.archive.cost import Estimate
 from sturdis.archive.layout import shown_time
 from sturdis.archive.notices import Notice
 from sturdis.cli.shared.output import Output, labelled, paint
 from sturdis.pasteable import commands_last
+
+if TYPE_CHECKING:
+    from sturdis.archive.cost import Estimate
 
 EVENTS: Mapping[type[Notice], str] = {
     notices.Unguarded: "archive-unguarded",
@@ -63,12 +66,12 @@ def printing(
     return show
 
 
-def cost_values(estimate: Estimate) -> dict[str, object]:
+def cost_values(estimate: "Estimate") -> dict[str, object]:
     """Return what a backup sends in a day, for JSON."""
     return {f"{name}_a_day": cost for name, cost in to_builtins(estimate).items()}
 
 
-def cost_lines(estimate: Estimate, of_each_job: int = 0) -> Iterator[str]:
+def cost_lines(estimate: "Estimate", of_each_job: int = 0) -> Iterator[str]:
     """Yield what a backup sends in a day."""
     commands, requests, uploads = estimate.commands, estimate.requests, estimate.uploads
     yield (
