@@ -121,12 +121,16 @@ def command(
             with reached.link() as live:
                 wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
                 report = missing.search(request, live, export, show_copying)
+    _print(output, report, export, advice)
+    return CHECK_FAILED if report.has_missing else OK
+
+
+def _print(output: Output, report: "Report", export: Path | None, advice: "Advice") -> None:
     if output.json:
         groups = [_values(group, ids) for group, ids in report.ids.items()]
         output.value([*groups, *_unlisted(report)])
     else:
         output.text("\n".join(_lines(report, export, advice)))
-    return CHECK_FAILED if report.has_missing else OK
 
 
 def _values(group: "Group", ids: list[str]) -> dict[str, object]:

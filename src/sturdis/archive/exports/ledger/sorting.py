@@ -229,6 +229,11 @@ def _by_kind(
         kinds["silent"] = kinds["unplaced"] = kinds["unseen"] = (
             context.reset if accident.kind == "reset" else "rollback"
         )
+    return _regrouped(by_cause, kinds)
+
+
+def _regrouped(by_cause: Mapping[Cause, Share], kinds: Mapping[Cause, Kind]) -> dict[Kind, Share]:
+    """Merge the shares of the causes that turned out to be of one kind."""
     by_kind: dict[Kind, Share] = defaultdict(Share)
     for cause, share in by_cause.items():
         if kinds[cause] in ("", "remove") and cause != "removed":

@@ -103,8 +103,7 @@ class Archiver:
         advice: Advice | None = None,
         expect: Sequence[str] = (),
     ) -> None:
-        self.address = address
-        self.find_server = find_server
+        self.address, self.find_server = address, find_server
         self.recorded_as, self._advice = recorded_as, advice
         self.store = store
         self.tell = tell
