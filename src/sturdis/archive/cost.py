@@ -4,8 +4,7 @@ from msgspec import Struct
 
 from sturdis.archive import lease
 from sturdis.archive.stream.writer import archiver, merging, session
-
-DAY_SECONDS = 86_400
+from sturdis.archive.stream.writer.maintenance import DAY_SECONDS
 
 OF_CHECK, OF_SEGMENT = 3, 4
 """Requests of a check of the chain, and of a segment: its upload, two checks and its removal."""

@@ -49,8 +49,8 @@ def compare(
             message = f"the exports are of {newest.sources[0]}, not of this server"
             compared.faults.append(Fault("other_server", message))
             absent = () if is_routine else _since(store, newest, paired, []).losses
-            wanted = (loss for loss in absent if not (loss.is_made_up or loss.is_finished))
-            compared.lacking = next(wanted, None)
+            open_losses = (loss for loss in absent if not (loss.is_made_up or loss.is_finished))
+            compared.lacking = next(open_losses, None)
             return compared
         if (db := newest.server.db) not in (None, server.address.named_db):
             message = f"the exports cover only database {db} of this server"

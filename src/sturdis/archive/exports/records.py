@@ -49,6 +49,11 @@ class Progress(Struct, frozen=True):
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
 
+    @property
+    def created_ms(self) -> int:
+        """When the queue got its first job; 0 if its events no longer show that."""
+        return events.order(self.first_event)[0] if self.is_untrimmed else 0
+
 
 class QueueState(Struct, frozen=True):
     """A queue in an export, or on the live server."""

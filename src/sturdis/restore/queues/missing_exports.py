@@ -53,8 +53,8 @@ def search(
         if path and (ids or schedulers):
             exports.save(lost, path)
             saved = sum(map(len, ids.values()))
-    found = Found(outcomes=outcomes, start_ms=0, end_ms=0)
-    return Report(ids, schedulers, found, saved, problems=problems)
+    search_result = Found(outcomes=outcomes, start_ms=0, end_ms=0)
+    return Report(ids, schedulers, search_result, saved, problems=problems)
 
 
 def _identity(line: QueuePart) -> tuple[object, ...]:

@@ -96,12 +96,12 @@ def all_after(
     else:
         later = [accident for accident in accidents if accident.noticed_ms > time_ms]
     # An accepted loss stays lost, unless the user can mean nothing else.
-    wanted = [accident for accident in later if accident is named or not accident.is_accepted]
-    wanted = wanted or later
-    has_certain = any(accident.is_certain for accident in wanted)
+    chosen = [accident for accident in later if accident is named or not accident.is_accepted]
+    chosen = chosen or later
+    has_certain = any(accident.is_certain for accident in chosen)
     if names_queues and not (named or has_certain):  # then its unexplained jobs are meant
-        named = next((accident for accident in wanted if not accident.kind), None)
-    return Selection(wanted, named)
+        named = next((accident for accident in chosen if not accident.kind), None)
+    return Selection(chosen, named)
 
 
 def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:

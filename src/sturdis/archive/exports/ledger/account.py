@@ -61,10 +61,7 @@ class Account:
     @property
     def created_ms(self) -> float:
         """When the exported queue got its first job; 0 if unknown, and infinite for a newer one."""
-        if self.exported is None:
-            return float("inf")
-        progress = self.exported.progress
-        return order(progress.first_event)[0] if progress.is_untrimmed else 0
+        return float("inf") if self.exported is None else self.exported.progress.created_ms
 
     @property
     def was_reset(self) -> bool:

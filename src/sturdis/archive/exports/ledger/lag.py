@@ -85,14 +85,12 @@ def of_jobs(book: Book, account: Account, step: int, idle: QueueState | None) ->
     has_no_data = f"{is_open} AND line IS NULL AND presence = 'present' AND step <= ? LIMIT 1"
     if book.select(account, "1", has_no_data, step).fetchone():
         return Lag(account.name, book.base.time_ms, "no_data")
-    (known,) = book.select(account, "count(*)", is_open).fetchone()
-    if idle and unfinished(idle.counts) > known:
+    (in_book,) = book.select(account, "count(*)", is_open).fetchone()
+    if idle and unfinished(idle.counts) > in_book:
         return Lag(account.name, book.base.time_ms, "unannounced")
     return None
 
 
 def of_new_queue(server: QueueState, base: Record) -> Lag:
     """Return the lag of a queue that is neither in the last export nor in its journal."""
-    progress = server.progress
-    created_ms = order(progress.first_event)[0] if progress.is_untrimmed else 0
-    return Lag(server.name, max(base.time_ms, created_ms), "new")
+    return Lag(server.name, max(base.time_ms, server.progress.created_ms), "new")
