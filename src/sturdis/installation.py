@@ -12,21 +12,20 @@ from sturdis.invocation import COMMAND
 
 def command() -> str:
     """Return what the user types to start Sturdis."""
-    if launcher_command := os.environ.get(COMMAND):
-        return launcher_command
-    if runner := _runner(sys.prefix):
-        return shell_command(*runner, _source(), "sturdis")
-    return "sturdis"
+    runner = _runner(sys.prefix)
+    direct = shell_command(*runner, _source(), "sturdis") if runner else "sturdis"
+    return os.environ.get(COMMAND) or direct
 
 
-def install_beside(package: str) -> str:
-    """Return the command that gives this installation one more package."""
-    prefix = Path(sys.prefix)
-    if runner := _runner(sys.prefix):
-        uvx = shell_command("uvx", "--with", package, "--from", _source(), "sturdis")
-        return f"start Sturdis as {uvx}" + ("" if runner[0] == "uvx" else ", which needs uv")
+def install_beside(package: str, python: str = "") -> str:
+    """Return the command that adds a package; with `python`, it changes to that release too."""
+    prefix, runner = Path(sys.prefix), _runner(sys.prefix)
+    options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
-        return shell_command("uv", "tool", "install", "--with", package, _source())
+        return shell_command("uv", "tool", "install", *options, _source())
+    if runner or python:  # uv fetches a Python that the machine lacks
+        uvx = shell_command("uvx", *options, "--from", _source(), "sturdis")
+        return f"start Sturdis as {uvx}" + ("" if "uvx" in runner else ", which needs uv")
     if (prefix / "pipx_metadata.json").exists():
         return shell_command("pipx", "inject", prefix.name, package)
     if any(prefix.glob("[Ll]ib/**/site-packages/pip")) or sys.prefix == sys.base_prefix:
@@ -40,9 +39,8 @@ def origin() -> dict[str, Any]:
     from importlib import metadata
 
     try:
-        direct_url = json.loads(
-            metadata.distribution("sturdis").read_text("direct_url.json") or "{}"
-        )
+        recorded = metadata.distribution("sturdis").read_text("direct_url.json")
+        direct_url = json.loads(recorded or "{}")
     except (metadata.PackageNotFoundError, ValueError):
         return {}
     return direct_url if isinstance(direct_url, dict) else {}

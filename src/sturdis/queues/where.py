@@ -5,6 +5,7 @@ and memory in proportion to its length and to the job: docs/decisions/queues.md#
 """
 
 import re
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -68,11 +69,12 @@ def condition(expression: str) -> Condition:
     try:
         from cel_expr_python import cel
     except ImportError as error:
+        python = "3.14" if sys.version_info >= (3, 15) else ""
         raise UsageError(
             "usage",
             "--where needs CEL, which is not installed",
-            why=str(error),
-            do=f"{installation.install_beside('cel-expr-python')}\n"
+            why=f"cel-expr-python needs Python {python} or older" if python else str(error),
+            do=f"{installation.install_beside('cel-expr-python', python)}\n"
             "--data, --contains, --reason, --name and --since work without it",
         ) from error
     if len(expression) > LONGEST:
