@@ -8,7 +8,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -227,15 +226,11 @@ STORED = ("archive-following", "archive-exported")
 
 @contextlib.contextmanager
 def archived(site):
-    """Yield the store that the site is being archived to."""
+    """Yield the store that the site is being archived to: by exports if it is a Cluster."""
     store = f"file://{site.folder}/store"
     with site.started("archive run", store) as lines:
-        first = next(line for line in lines if line["event"] in STORED)
-        if first["event"] == "archive-following":
-            yield store
-            return
-    shutil.rmtree(site.folder / "store")
-    raise RefusedError("target.cluster", first)  # only exports cover it
+        next(line for line in lines if line["event"] in STORED)
+        yield store
 
 
 def archive_run(site):
@@ -249,14 +244,10 @@ def archive_run(site):
 
 
 def with_archive(verb, check):
-    """Return the test of a verb that takes a store, which is of another server if need be."""
+    """Return the test of a verb that takes the site's own store."""
 
     def run(site):
-        with contextlib.ExitStack() as stack:
-            try:
-                store = stack.enter_context(archived(site))
-            except RefusedError:
-                store = stack.enter_context(archived(stack.enter_context(elsewhere(site))))
+        with archived(site) as store:
             check(site.ask(verb, store)[0])
 
     return run
@@ -274,10 +265,13 @@ def elsewhere(site):
 
 
 def restore(site):
-    with elsewhere(site) as other, archived(other) as store:
+    with contextlib.ExitStack() as stack:
+        is_cluster = len(set(site.homes.values())) > 1  # it takes only exports
+        source = site if is_cluster else stack.enter_context(elsewhere(site))
+        store = stack.enter_context(archived(source))
         for queue in QUEUES:
             site.call(queue, "FLUSHALL")
-        site.change("restore", store, "--yes")
+        site.change("restore", store, "--yes", *(["--all-queues"] if is_cluster else []))
     for queue in QUEUES:
         home = Address(LOOPBACK, site.homes[queue].port)  # an archive has its own databases
         with Link(home) as link:
@@ -297,7 +291,7 @@ def is_empty(found):
 
 
 def has_no_problem(found):
-    assert (found["behind"], found["problems"]) == (0, [])
+    assert (found["behind"], found["problems"]) == (0 if found["chain"] else None, [])
 
 
 def is_proven(found):

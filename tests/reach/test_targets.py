@@ -83,6 +83,23 @@ def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
     assert asked <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
 
 
+@pytest.mark.slow
+def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
+    with cluster(tmp_path) as (named, homes):
+        site = Site([str(named)], homes, os.environ, tmp_path)
+        with targets.elsewhere(site) as other, targets.archived(other) as store:
+            for verb, *words in (
+                ("archive status",),
+                ("archive prove",),
+                ("archive missing",),
+                ("restore", "--yes"),
+                ("restore", "--queue", "{a}", "--yes"),
+            ):
+                with pytest.raises(targets.RefusedError) as refusal:
+                    site.ask(verb, store, *words)
+                assert refusal.value.args[0] == "target.cluster", (verb, words)
+
+
 def test_the_table_has_every_verb_that_takes_a_target():
     verbs = {name for name, command in COMMANDS.items() if isinstance(command, TargetCommand)}
     only_our_own = {"down", "drill list", "drill run"}
