@@ -366,4 +366,4 @@ class ClusterFacts(Struct, frozen=True):
     node_down_policy: Manifest | NotVisible | Unseen = Unseen("Longhorn's policy was not read")
     """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""
     open_transaction: str | Unseen = ""
-    """Where the server cut its append-only file inside MULTI; empty if there is no evidence."""
+    """The transaction of the append-only file that has no EXEC; empty if there is none."""

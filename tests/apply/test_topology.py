@@ -261,8 +261,8 @@ def test_refuses_to_change_profile_and_topology_at_once(to_plain):
     assert "first deploy profile: full with topology: single" in refusal.value.do
 
 
-@pytest.mark.parametrize("profile", ["plain", "full"])
-def test_a_change_to_the_full_profile_asks_for_a_rewrite(profile):
-    wanted = Spec(access=ACCESS)
-    facts = facts_of(Spec(access=ACCESS, profile=profile), wanted)
-    assert ("bgrewriteaof" in "".join(topology.warnings(wanted, facts))) == (profile == "plain")
+@pytest.mark.parametrize("every_node", [True, False])
+def test_adding_failover_warns_of_clients_that_would_hang(every_node):
+    wanted = Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=every_node))
+    warnings = "".join(topology.warnings(wanted, facts_of(ONE, wanted)))
+    assert ("proxy.everyNode: true" in warnings) != every_node

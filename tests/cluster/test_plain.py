@@ -35,7 +35,6 @@ def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, t
     verified = deployed.verify()
     assert verified.status == 0, verified.not_passed
     assert verified.verdict("settings.lasting") == verified.verdict("metrics") == "pass"
-    assert "profile: full" in verified.checks["server.defects"]["do"]
 
 
 @pytest.mark.usefixtures("machine")  # whose namespaces select only two of the four nodes

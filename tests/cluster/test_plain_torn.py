@@ -1,29 +1,103 @@
-"""`profile: plain` after a write that was cut short inside a transaction."""
+"""`profile: plain` after a write that was cut short, and with an exporter that does not start."""
 
-from tests.cluster.applying import Applying
+import copy
+import json
+import time
+
+import pytest
+
+from sturdis.render import objects
+from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import POD, Deployed
+from tests.cluster.diagnosed import doctor
+from tests.cluster.plain_client import PlainClient
 from tests.support.servers import wait_until
+from tests.support.tls_servers import Authority
 
-TRANSACTION = "redis.call('set', 'a', 1) redis.call('set', 'b', string.rep('x', 99))"
+TRANSACTION = "redis.call('incr', 'half') redis.call('set', 'b', string.rep('x', 99))"
 TEAR = "truncate -s -40 /data/appendonlydir/*incr.aof"
 
 
-def test_a_rewrite_makes_the_change_of_profile_safe(cluster, namespace, tmp_path):
+def tear_and_go_on(applying):
+    """Restart on a torn transaction, and write more; the torn one stays undone."""
+    applying.redis("eval", TRANSACTION, "0")
+    applying.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", TEAR)
+    applying.kubectl("delete", "pod", POD)
+    applying.cluster.wait_ready(applying.namespace, POD)
+    applying.redis("eval", TRANSACTION, "0")
+    applying.redis("set", "later", "1")
+    assert applying.redis("mget", "half", "later") == "1\n1"
+
+
+def test_a_torn_write_does_no_harm_with_a_password_and_tls(cluster, namespace, tmp_path):
+    applying = Applying(cluster, namespace, tmp_path)
+    certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
+    applying.kubectl("create", "secret", "tls", "tls", f"--cert={certificate}", f"--key={key}")
+    file = applying.spec(profile="plain", access={"tlsSecret": "tls"})
+    applying.apply()
+    tear_and_go_on(applying)
+    verified = Deployed(cluster, namespace, file).verify("--read-only")
+    assert verified.verdict("persistence.loaded") != "fail"
+    assert "start it through Sturdis" not in (verified.checks["server.defects"]["do"] or "")
+
+    applying.spec(profile="plain", access={"tlsSecret": "tls"}, memory={"limit": "160Mi"})
+    steps = changed(applying.apply())
+    assert (steps["statefulset/redis"], steps.get(f"pod/{POD}")) == ("change", None)
+    assert applying.redis("--tls", "--insecure", "-p", "6380", "mget", "half", "later") == "1\n1"
+
+
+def as_released(applying):
+    """Deploy the spec as 0.3.0 did: no first load, and a Service that needs a ready pod."""
+    manifests = copy.deepcopy(objects.deployment(applying.read()))
+    del manifests["service.yaml"]["spec"]["publishNotReadyAddresses"], manifests["namespace.yaml"]
+    server = manifests["statefulset.yaml"]["spec"]["template"]["spec"]["containers"][0]
+    del server["command"][:3]
+    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [*manifests.values()]})
+    apply = ("apply", "--server-side", "--field-manager=sturdis", "--validate=false", "-f", "-")
+    applying.cluster.kubectl(*apply, given=listed)
+    applying.cluster.wait_ready(applying.namespace, POD)
+
+
+@pytest.mark.parametrize("profile", [pytest.param("plain", marks=pytest.mark.thorough), "full"])
+def test_apply_rewrites_what_an_earlier_release_left_open(cluster, namespace, tmp_path, profile):
     applying = Applying(cluster, namespace, tmp_path)
     deployed = Deployed(cluster, namespace, applying.spec(profile="plain"))
-    applying.apply()
-    applying.redis("eval", TRANSACTION, "0")
-    applying.kubectl("exec", POD, "--", "sh", "-c", TEAR)
-    applying.kubectl("delete", "pod", POD)
-    applying.apply()
-    applying.redis("set", "later", "1")
-    assert deployed.verify().verdict("persistence.loaded") == "fail"
+    as_released(applying)
+    tear_and_go_on(applying)
+    assert deployed.verify("--read-only").verdict("persistence.loaded") == "fail"
 
-    applying.redis("bgrewriteaof")
-    wait_until(
-        lambda: "aof_rewrite_in_progress:0" in applying.redis("info", "persistence"), "the rewrite"
+    applying.spec(profile=profile)
+    applied = applying.apply()
+    assert (applied["steps"][0]["action"], applied["steps"][0]["object"]) == (
+        "rewrite",
+        f"pod/{POD}",
     )
-    assert deployed.verify().verdict("persistence.loaded") != "fail"
-    applying.spec(profile="full")
-    applying.apply()
-    assert applying.redis("get", "later") == "1"
+    assert applying.redis("mget", "half", "later") == "1\n1"
+
+
+@pytest.mark.thorough
+def test_apply_restarts_nothing_if_the_rewrite_fails(cluster, namespace, tmp_path):
+    applying = Applying(cluster, namespace, tmp_path)
+    applying.spec(profile="plain")
+    as_released(applying)
+    tear_and_go_on(applying)
+    uid = applying.get("pod", POD)["metadata"]["uid"]
+    applying.redis("acl", "setuser", "default", "-bgrewriteaof")
+    assert "NOPERM" in applying.refused()["why"]
+    assert applying.get("pod", POD)["metadata"]["uid"] == uid
+
+
+def test_an_exporter_that_does_not_start_stops_no_job(cluster, namespace, tmp_path):
+    applying = Applying(cluster, namespace, tmp_path)
+    absent = {"exporter": {"image": "cluster.test/absent:1"}}
+    deployed = Deployed(cluster, namespace, applying.spec(profile="plain", monitoring=absent))
+    applying.apply(wait="0")
+    client = PlainClient(cluster, namespace)
+    client.start()
+    client.wait_flowing(time.time())
+    wait_until(lambda: "pod.image" in doctor(deployed).ids, "the image to be reported", every=1)
+    assert "cluster.service" not in doctor(deployed).ids
+
+    needs_ready = json.dumps({"spec": {"publishNotReadyAddresses": False}})
+    applying.kubectl("patch", "service", "redis", "--patch", needs_ready)
+    assert doctor(deployed).find("cluster.service")["severity"] == "critical"

@@ -1,6 +1,7 @@
 """`render` over an earlier tree or chart, when the server would not get its data."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,28 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
     refused = render(plain)
     assert (refused.returncode, "first deploy profile: full" in refused.stderr) == (2, True)
     assert render({}).returncode == 0
-    assert "removes the check of the data" in render(plain).stderr
+    assert "removes the check for damaged files" in render(plain).stderr
     assert render(plain | {"namespace": "other"}).returncode == 2
-    assert "send BGREWRITEAOF" in render({}).stderr
+    assert "--prepare" not in render({}).stderr
+
+
+def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(render):
+    plain = {"profile": "plain"}
+    render(plain)
+    for path, text in written().items():
+        path.write_bytes(text.replace(b"first-load.sock", b""))
+    assert "apply --spec sturdis.yaml --prepare --env prod" in render(plain, "--yes").stderr
+    assert "--prepare" not in render(plain | {"memory": {"limit": "2Gi"}}).stderr
+
+
+@pytest.mark.parametrize("listed", [(), ("prod",), ("prod", "test"), ("prod", "stage", "test")])
+def test_no_environment_is_removed_without_consent(render, listed):
+    render({})
+    before, spec = written(), {"environments": {name: {} for name in listed}}
+    removed = {"prod", "stage"} - set(listed)
+    rendered = render(spec)
+    assert set(re.findall(r"the environment (\w+) is removed", rendered.stderr)) == removed
+    if removed:
+        assert (rendered.returncode, written()) == (2, before)
+    assert render(spec, "--yes").returncode == 0
+    assert not [path for path in written() if removed & {path.parent.name, path.stem}]

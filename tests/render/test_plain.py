@@ -1,6 +1,10 @@
 """`profile: plain`: what it renders and refuses, and its command on real servers."""
 
 import contextlib
+import os
+import random
+import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,9 +15,12 @@ from sturdis.address import Address
 from sturdis.errors import SpecError
 from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
-from sturdis.render import objects, redis_conf
+from sturdis.render import objects, plain, redis_conf
 from sturdis.spec import Access, Engine, Spec, file, show
+from tests import tiers
+from tests.documents import ROOT
 from tests.support import shells
+from tests.support.contents import value_of
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, answers, wait_until
 
@@ -43,6 +50,9 @@ def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     assert alerts == {"RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"}
     assert "- --appendonly yes\n" in text
     assert '\\"' not in text
+    assert "docs/" not in text
+    uncommented = re.findall(r"(?m)^ *- --(\S+) [^#\n]*$", text)
+    assert uncommented == ["appendonly", "appendfsync", "maxmemory-policy"]
 
 
 @pytest.mark.pure
@@ -97,8 +107,8 @@ class Container:
 
     def start(self):
         words = [word.replace("/data", str(self.folder)) for word in self.manifest["command"]]
-        if words[0] == "sh":
-            words[:1] = self.shell.command
+        words[:1] = self.shell.command
+        words = [word.replace(plain.SOCKET, f"{plain.SOCKET}.{self.port}") for word in words]
         words += [f"--bind {LOOPBACK}", f"--port {self.port}"]
         return subprocess.Popen(words, env=self.environ)
 
@@ -123,7 +133,6 @@ class Container:
 
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
 def test_the_server_has_the_settings_of_the_full_profile(server, shell, tmp_path):
-    """So `drill run --no-guard` measures this profile."""
     container = Container(server, shell, tmp_path, secret=None)
     setup = redis_conf.ServerSetup(str(tmp_path), LOOPBACK, container.port)
     with container.running(), container.link() as link:
@@ -158,3 +167,94 @@ def test_any_password_works_and_is_on_no_command_line(server, shell, tmp_path, c
         finally:
             refused.kill()
     assert "s3cret" not in "".join(capfd.readouterr())
+
+
+LOAD = """
+import { FlowProducer, Queue, Worker } from 'bullmq';
+const connection = { host: '127.0.0.1', port: Number(process.argv[1]), maxRetriesPerRequest: null };
+const queue = new Queue('mails', { connection });
+await new FlowProducer({ connection }).add({
+  name: 'EXEC', queueName: 'mails', children: [{ name: 'MULTI', queueName: 'mails' }],
+});
+new Worker('mails', async job => { if (job.data.n % 4 == 3) throw Error('no'); }, { connection });
+for (let n = 0; n < 20; n++) {
+  await queue.add('mail', { n }, { priority: n % 2, delay: n % 5 ? 0 : 1e9 });
+}
+while (await queue.getJobCountByTypes('wait', 'prioritized', 'active'));
+process.exit();
+"""
+
+LATER = "redis.call('RPOPLPUSH', KEYS[1], KEYS[2]) return redis.call('LPUSH', KEYS[1], 'later')"
+
+
+def lasting_contents(link):
+    keys = [key for key in link.call("KEYS", "*") if not key.endswith((b"lock", b"stalled-check"))]
+    return {key: value_of(link, key) for key in keys}
+
+
+def harmed_by_cuts(container, seed, count):
+    """Cut a file of BullMQ at seeded places; return those after which a restart changes data."""
+    parts, whole = container.folder / "appendonlydir", container.folder / "whole"
+    with container.running():
+        node = [tiers.program("node"), "--input-type=module", "-e", LOAD, str(container.port)]
+        subprocess.run(node, cwd=ROOT / "examples/bullmq", check=True, timeout=120)
+    parts.rename(whole)
+    (increment,) = whole.glob("*.incr.aof")
+    harmed = []
+    chance = random.Random(seed)  # noqa: S311
+    for cut in chance.sample(range(increment.stat().st_size), count):
+        shutil.rmtree(parts, ignore_errors=True)
+        shutil.copytree(whole, parts)
+        os.truncate(parts / increment.name, cut)
+        states = []
+        for start in range(3):
+            with container.running(), container.link() as link:
+                if start == 0:
+                    link.call("SET", "later", cut)
+                if start == 0 and cut % 2:  # a later transaction would end an open one
+                    link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
+                    link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
+                states.append(lasting_contents(link))
+        if not states[0] == states[1] == states[2]:
+            harmed.append(cut)
+        elif sturdis("doctor", "--data", str(container.folder)).returncode:
+            harmed.append(-cut)  # profile: full would refuse the file
+    return harmed
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+def test_a_torn_write_costs_no_later_one(server, shell, tmp_path, request):
+    """The four servers share 100 cuts."""
+    container = Container(server, shell, tmp_path, secret=None)
+    assert harmed_by_cuts(container, request.node.name, 25) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell, tmp_path, capfd):
+    container = Container(server, shell, tmp_path, secret="auth")
+    # The first load must not begin a rewrite, whose new file would make the torn one fatal.
+    container.manifest["command"].append("--auto-aof-rewrite-min-size 1")
+
+    def loads():
+        capfd.readouterr()
+        with container.running(), container.link(password=PASSWORDS["REDISCLI_AUTH"]) as link:
+            link.call("CONFIG", "SET", "auto-aof-rewrite-percentage", 0)
+            wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
+            for _ in range(9):
+                link.call("EVAL", LATER, 2, "a", "b")
+        return capfd.readouterr().out.count("DB loaded from append only file")
+
+    assert (loads(), loads()) == (0, 1)
+    increment = max(tmp_path.glob("appendonlydir/*.incr.aof"), key=os.path.getmtime)
+    os.truncate(increment, increment.stat().st_size - 20)
+    assert loads() == 2
+
+    increment = max(tmp_path.glob("appendonlydir/*.incr.aof"), key=os.path.getmtime)
+    damaged = increment.read_bytes().replace(b"*3", b"?3", 1)
+    increment.write_bytes(damaged)
+    with container.start() as refused:
+        assert refused.wait(60) != 0
+    assert increment.read_bytes() == damaged

@@ -67,11 +67,10 @@ def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
 
 def test_rendered_files_are_replaced_and_removed_without_a_prompt(spec):
     sturdis("render", "-o", "out")
-    (spec / "sturdis.yaml").write_text(SPEC + "monitoring: {rules: false}\nenvironments: {}\n")
+    (spec / "sturdis.yaml").write_text(SPEC + "monitoring: {rules: false}\n")
     changed = sturdis("render", "-o", "out")
     assert changed.returncode == 0, changed.stderr
     assert f"removed  {BASE}/prometheusrule.yaml" in changed.stdout
-    assert not (spec / "out/apps/infrastructure/redis/overlays/prod").exists()
     assert sturdis("render", "-o", "out", "--check").returncode == 0
 
 

@@ -42,7 +42,7 @@ def claim(size: str = "10Gi", storage_class: str = "longhorn-replicated") -> Man
 
 
 def pod(spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: str) -> Manifest:
-    marks = {**metadata.selector(spec), "controller-revision-hash": revision, **labels}
+    marks = {**metadata.pod_selector(spec), "controller-revision-hash": revision, **labels}
     return {
         "metadata": {"name": f"{spec.name}-0", "uid": "uid-of-pod", "labels": marks},
         "spec": _pod_spec(spec),

@@ -23,7 +23,7 @@ POD_SEEN: Manifest = {
         "name": "redis-0",
         "namespace": "redis",
         "labels": STATEFUL_SET["spec"]["template"]["metadata"]["labels"]
-        | {"controller-revision-hash": "redis-1"},
+        | {"controller-revision-hash": "redis-1", "statefulset.kubernetes.io/pod-name": "redis-0"},
     },
     "spec": STATEFUL_SET["spec"]["template"]["spec"] | {"nodeName": "node1"},
     "status": {

@@ -8,7 +8,7 @@ from dataclasses import replace
 from sturdis import liveness, servers
 from sturdis import spec as specs
 from sturdis.apply import archiver as archiver_state
-from sturdis.apply import facts, takeover, topology
+from sturdis.apply import facts, rewrite, takeover, topology
 from sturdis.apply.facts import Facts, Persistence
 from sturdis.apply.hand_over import Group
 from sturdis.apply.passwords import NewSecret
@@ -55,19 +55,14 @@ from sturdis.spec import Spec
 SECONDS = 10.0
 """Longest wait for the server's answer."""
 
-SCRIPT = rf"""
-[ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
-if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
-redis-cli INFO persistence 2>&1
-redis-cli INFO server 2>&1
+SCRIPT = rf"""{takeover.LOGIN}
+"$cli" INFO persistence 2>&1
+"$cli" INFO server 2>&1
 for name in dir databases {" ".join(OURS)}; do
-  echo "{SETTING}$name:$(redis-cli CONFIG GET $name 2>/dev/null | sed -n 2p)"
+  echo "{SETTING}$name:$("$cli" CONFIG GET $name 2>/dev/null | sed -n 2p)"
 done
 """
-"""A script that prints a server's persistence state and file settings.
-
-It takes the password from the container's environment, where common Helm charts put it.
-"""
+"""A script that prints a server's persistence state and file settings."""
 
 ENDED = ("Succeeded", "Failed")
 
@@ -210,13 +205,15 @@ class Deployment:
         )
 
     def with_topology(self, found: Facts) -> Facts:
-        """Add the facts that a change of topology needs: sentinels, claims and leftover objects.
+        """Add the facts that a restart or a change of topology needs, and leftover objects.
 
         Raises:
             ClusterError: The cluster does not answer.
         """
         spec = self.spec
-        live = found.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+        live = found.stateful_set(spec)
+        if found.claim is not None:
+            found = replace(found, open_transaction=rewrite.look(self.cluster, found.pod))
         if live is None:
             return found
         watcher = (
@@ -365,6 +362,14 @@ class Deployment:
         if sturdis_login is not None and metadata.is_replicated(self.spec):
             for pod in self._pods():
                 logins.renew(self.cluster, pod, workload.SENTINEL, sturdis_login)
+
+    def rewrite(self, pod: Ref) -> None:
+        """Have a server rewrite its append-only file.
+
+        Raises:
+            ClusterError: It did not.
+        """
+        rewrite.rewrite(self.cluster, pod)
 
     def hand_over(self) -> None:
         """Make the first of several servers master, and suspend failover.

@@ -7,6 +7,7 @@ from sturdis import manifests
 from sturdis.apply.members import Member
 from sturdis.commands import Commands
 from sturdis.facts import Login, Unseen
+from sturdis.kubernetes import owners
 from sturdis.kubernetes.rights import Right
 from sturdis.manifests import Kind, Manifest, Ref
 from sturdis.servers import DATABASES, Server
@@ -65,11 +66,19 @@ class Facts:
     """The node of each server's pod that has one, if the StatefulSet has sentinels."""
     watch_secret_keys: frozenset[str] | Unseen | None = None
     """As `secret_keys`, of the Secret `monitoring.watch.secret`."""
+    open_transaction: str | Unseen = ""
+    """The transaction of the pod's append-only file that has no EXEC; empty if there is none."""
 
     @property
     def adopt_command(self) -> str:
-        """The command that takes over objects that others made."""
-        return self.commands.sturdis("apply", "--adopt")
+        """The command that takes over objects that others made, or lets Git's tool do that."""
+        existing = filter(None, self.live.values())
+        is_in_git = any(owners.git_keeper(manifest, self.applications) for manifest in existing)
+        return self.commands.sturdis("apply", "--prepare" if is_in_git else "--adopt")
+
+    def stateful_set(self, spec: Spec) -> Manifest | None:
+        """Return the deployment's StatefulSet; None if it does not exist."""
+        return self.live.get(Ref(manifests.STATEFUL_SET, spec.name, spec.namespace))
 
     def find(self, ref: Ref) -> Manifest | None:
         """Return a live object; None if it does not exist or may not be read."""

@@ -30,7 +30,7 @@ def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 def _pod_without_set(spec: Spec, facts: Facts) -> Manifest | None:
     """Return the server's pod if it exists without its StatefulSet; otherwise None."""
-    return None if facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) else facts.pod
+    return None if facts.stateful_set(spec) else facts.pod
 
 
 def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -48,7 +48,7 @@ def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     """Yield an error if the spec drops the archive that an empty pod is waiting to restore."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     if live is None or facts.pod is None or not is_restoring(facts.pod):
         return
     pod, kubectl = facts.pod["metadata"]["name"], facts.commands.kubectl
@@ -95,14 +95,19 @@ def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisErr
     if not adopt:
         yield from _foreign(existing, facts)
         yield from foreign_pod(spec, facts)
+    yield from to_new_pod(spec, facts)
+    yield from _page_without_password(spec, facts)
+    yield from _watch_without_urls(spec, facts)
+
+
+def to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+    """Yield why the spec's pod would not start, or not serve the data of the present one."""
     yield from takeover.foreign_services(spec, facts)
     yield from takeover.takeover_objections(spec, facts)
     yield from takeover.persistence_objections(spec, facts)
     yield from _claim_mismatch(spec, facts)
     yield from takeover.server_objections(spec, facts)
     yield from _incomplete_secret(spec, facts)
-    yield from _page_without_password(spec, facts)
-    yield from _watch_without_urls(spec, facts)
 
 
 def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -120,7 +125,8 @@ def _managed_in_git(
     spec: Spec, existing: dict[Ref, Manifest], facts: Facts
 ) -> Iterator[ClusterError]:
     render = facts.commands.sturdis("render", "-o", "DIR")
-    if topology.is_changed(spec, facts):
+    is_unsafe = isinstance(facts.open_transaction, str) and facts.open_transaction
+    if topology.is_changed(spec, facts) or takeover.is_handwritten(spec, facts) or is_unsafe:
         render = f"{facts.commands.sturdis('apply', '--prepare')}, then {render}"
     for ref, manifest in existing.items():
         if keeper := owners.git_keeper(manifest, facts.applications):
@@ -236,7 +242,7 @@ def claim_too_large(spec: Spec, has: int) -> ClusterError:
 
 
 def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     by_hand = live is not None and not owners.is_ours(live)
     grow = grow_claim_command(spec, facts) if by_hand else facts.commands.sturdis("grow")
     return ClusterError(

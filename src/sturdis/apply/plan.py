@@ -35,6 +35,7 @@ class Action(Enum):
     LABEL = "label"
     GROW = "grow"
     REPLACE = "replace"
+    REWRITE = "rewrite"
     ADMIT = "admit"
     HAND_OVER = "hand over"
     RESUME = "resume"
@@ -47,7 +48,7 @@ class Action(Enum):
 
 CHANGING = (
     Action.CREATE, Action.CHANGE, Action.RECREATE, Action.LABEL, Action.GROW, Action.REPLACE,
-    Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE,
+    Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE, Action.REWRITE,
 )  # fmt: skip
 
 MERGED = (Action.LABEL, Action.GROW)
@@ -126,7 +127,7 @@ def _intentions(
     spec: Spec, objects: Sequence[Manifest], facts: Facts, *, adopt: bool
 ) -> Iterator[Step]:
     # First, so that the Services and the StatefulSet never lose the pod.
-    if facts.pod is not None and (label := _label_step(spec, facts.pod, facts)):
+    if label := label_step(spec, facts):
         yield label
     for manifest in objects:
         ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
@@ -191,12 +192,12 @@ def _bare(value: Any) -> Any:
     ]
 
 
-def _label_step(spec: Spec, pod: Manifest, facts: Facts) -> Step | None:
+def label_step(spec: Spec, facts: Facts) -> Step | None:
     """Return the step that lets the new StatefulSet adopt the existing pod."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-    if live is not None and owners.is_ours(live):
+    pod, live = facts.pod, facts.stateful_set(spec)
+    if pod is None or metadata.is_replicated(spec) or (live is not None and owners.is_ours(live)):
         return None
-    wanted, labels = metadata.selector(spec), pod["metadata"].get("labels") or {}
+    wanted, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
     missing = {key: value for key, value in wanted.items() if labels.get(key) != value}
     if not missing:
         return None
@@ -296,7 +297,7 @@ def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
     pod = facts.pod
     if pod is None or manifests.is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
         return
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     is_rolled = live is not None and not is_current(live, pod)
     is_rolled |= any(
         step.ref.kind == STATEFUL_SET
@@ -333,6 +334,9 @@ class Writer(Protocol):
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
         """Delete the object with that uid, and wait until it is gone."""
 
+    def rewrite(self, pod: Ref) -> None:
+        """Have a server rewrite its append-only file."""
+
     def hand_over(self) -> None:
         """Make the first of several servers master, and suspend failover."""
 
@@ -363,6 +367,8 @@ def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
             writer.apply(step.manifest, force=step.force)
         elif step.logins:
             writer.admit(step.logins)
+        elif step.action is Action.REWRITE:
+            writer.rewrite(step.ref)
         elif step.action is Action.HAND_OVER:
             writer.hand_over()
         elif step.action is Action.RESUME:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from sturdis import liveness
 from sturdis import spec as specs
-from sturdis.apply import archiver, objections, passwords, plan, takeover, topology
+from sturdis.apply import archiver, objections, passwords, plan, rewrite, takeover, topology
 from sturdis.apply import facts as apply_facts
 from sturdis.apply.deployment import Deployment
 from sturdis.apply.facts import Facts
@@ -18,7 +18,7 @@ from sturdis.kubernetes.api import connect
 from sturdis.kubernetes.pod import nodes_of_servers
 from sturdis.kubernetes.progress import Progress
 from sturdis.kubernetes.troubles import DeploymentState, Trouble, troubles
-from sturdis.render import metadata
+from sturdis.render import hand_over, metadata
 from sturdis.render.network import access_warnings
 from sturdis.render.proxy import workload_ref
 from sturdis.spec import Spec
@@ -104,10 +104,10 @@ def prepare(
     agree: Callable[[Plan], bool],
     done: Callable[[Step], None] = lambda _step: None,
 ) -> Applied:
-    """Get the running servers ready for the spec's topology; change no object.
+    """Get the running servers ready for the spec, whose objects Argo CD, Flux or Helm will apply.
 
-    This is for a deployment whose objects Argo CD, Flux or Helm applies afterwards. The arguments
-    are those of `apply`.
+    That is needed for a change of topology, after a torn write, and to take over a handwritten
+    deployment. The arguments are those of `apply`.
 
     Raises:
         ClusterError: There is no such deployment, or its servers are not fit for the change.
@@ -117,15 +117,37 @@ def prepare(
         live = Deployment(cluster, wanted)
         facts = live.with_topology(live.look())
         topology.refuse_to_prepare(wanted, facts)
-        steps = tuple(topology.server_steps(wanted, facts))
-        warnings = tuple(topology.warnings(wanted, facts))
+        steps = [*rewrite.steps(wanted, facts), *topology.server_steps(wanted, facts)]
+        warnings = [*rewrite.warnings(wanted, facts), *topology.warnings(wanted, facts)]
+        if takeover.is_handwritten(wanted, facts):
+            _prepare_takeover(wanted, facts, steps, warnings)
         downtime = topology.downtime_notice(wanted, facts, steps)
-        planned = Plan(cluster.commands, steps, warnings, downtime)
+        planned = Plan(cluster.commands, tuple(steps), tuple(warnings), downtime)
         if not agree(planned):
             return Applied(planned, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
         plan.execute(planned, live, done)
         return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
+
+
+def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
+    """Refuse if the jobs would not be found; else add the label that keeps clients served."""
+    for objection in (
+        *topology.foreign_objections(spec, facts),
+        *objections.to_new_pod(spec, facts),
+    ):
+        raise objection
+    warnings += takeover.warnings(spec, facts)
+    label = plan.label_step(spec, facts)
+    if label and takeover.is_unselected_by_our_labels(spec, facts):
+        warnings.append(
+            "the labels that the new Service selects would take the pod from the present one, so "
+            f"run {facts.adopt_command} again as soon as the sync has begun; new connections fail "
+            "until then"
+        )
+    elif label:
+        steps.append(label)
+    warnings.append(f"after the push, {'; '.join(hand_over.takeover_steps(spec, facts.commands))}")
 
 
 def _rollout_seconds(spec: Spec) -> float:
@@ -143,7 +165,7 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
     objections.refuse(spec, facts, adopt=adopt)
     intended = plan.intend(spec, live.objects, facts, adopt=adopt)
     steps = plan.complete(spec, facts, [_tried(step, facts, live) for step in intended])
-    steps = topology.arrange(spec, facts, steps)
+    steps = (*rewrite.steps(spec, facts), *topology.arrange(spec, facts, steps))
     if waits:
         steps = topology.spare_last_master(spec, facts, steps)
         steps = topology.try_tools_image(spec, facts, steps)
@@ -153,9 +175,8 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
         *access_warnings(spec),
         *topology.warnings(spec, facts),
         *plan.policy_warnings(spec, facts),
-        *takeover.takeover_warnings(spec, facts),
-        *takeover.persistence_warnings(spec, facts),
-        *takeover.server_warnings(spec, facts),
+        *takeover.warnings(spec, facts),
+        *rewrite.warnings(spec, facts),
         *live.warnings(),
         *(f"reports may be incomplete without the right to {right}" for right in missing),
     )
@@ -200,6 +221,6 @@ def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None])
     if isinstance(state, Progress):
         raise state.overdue(
             "cluster.not_serving",
-            f"statefulset/{live.spec.name} is applied and does not serve after {seconds:g} s",
+            f"statefulset/{live.spec.name} is applied and is not ready after {seconds:g} s",
             commands.kubectl("get", "pods,pvc,events"),
         )

@@ -11,7 +11,7 @@ from sturdis.apply.facts import Facts, Persistence
 from sturdis.errors import ClusterError, DataError
 from sturdis.facts import Unseen
 from sturdis.kubernetes import owners
-from sturdis.manifests import SERVICE, STATEFUL_SET, Manifest, Ref
+from sturdis.manifests import SERVICE, Manifest, Ref
 from sturdis.render import metadata, workload
 from sturdis.servers import MoveVerdict, ServerMove
 from sturdis.spec import Spec
@@ -23,9 +23,15 @@ ELSEWHERE = ("--dir", "--appenddirname", "--appendfilename")
 """Options that move a server's files to where ours does not look."""
 
 
+def is_handwritten(spec: Spec, facts: Facts) -> bool:
+    """Return whether the StatefulSet was neither applied nor rendered by Sturdis."""
+    live = facts.stateful_set(spec)
+    return live is not None and not metadata.is_rendered(live)
+
+
 def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     """Yield why our server would not find the data of the existing StatefulSet."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
     if (live["spec"].get("replicas") or 0) > 1:
@@ -58,7 +64,7 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
     The volumes of a pod cannot be changed, so the controller could never adopt it.
     """
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     if facts.pod is None or live is not None or owners.controller(facts.pod):
         return
     wanted, pod = metadata.claim_name(spec), metadata.pod_name(spec)
@@ -108,9 +114,23 @@ def _migration(spec: Spec, facts: Facts) -> str:
     return f"set another name in the spec and apply it, then {migrate}    moves the jobs"
 
 
+def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
+    """Return whether the clients' Service selects another value for one of our labels."""
+    service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
+    selector = (service["spec"].get("selector") or {}) if service else {}
+    return any(selector.get(key, ours) != ours for key, ours in metadata.selector(spec).items())
+
+
+def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield all warnings of this module."""
+    yield from takeover_warnings(spec, facts)
+    yield from persistence_warnings(spec, facts)
+    yield from server_warnings(spec, facts)
+
+
 def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     """Yield what else adopting the existing StatefulSet would change."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
     if release := owners.helm_release(live):
@@ -188,7 +208,7 @@ def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
             doubt = "; the pod does not start on data that it cannot read"
             yield move.why + (doubt if move.verdict is MoveVerdict.UNKNOWN else "")
         return
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     image = None if live is None else _image(live["spec"]["template"]["spec"])
     if image is not None and _judge_move(spec, facts, image).verdict is MoveVerdict.FORBIDDEN:
         yield (
@@ -218,6 +238,12 @@ def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return None
 
 
+def data_folder(container: Mapping[str, Any]) -> str:
+    """Return where the server's container mounts the data volume."""
+    mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == VOLUME)
+    return str(next(mounts)).rstrip("/")
+
+
 def _image(pod_spec: Mapping[str, Any]) -> str | None:
     container = server_container(pod_spec)
     return None if container is None else str(container["image"])
@@ -235,6 +261,12 @@ SETTING = "config-"
 
 MULTI_PART = 7
 """First major release of Redis whose append-only file is several files, led by a manifest."""
+
+LOGIN = """\
+[ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
+if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
+cli=$(command -v redis-cli || echo valkey-cli)"""
+"""Takes the password from the container's environment, where common Helm charts put it."""
 
 OURS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
 """Settings by which our server finds its files, with their defaults."""
@@ -305,7 +337,7 @@ def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
     """Return the pod spec of a server that has data and was not deployed by Sturdis, or None."""
-    live = facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    live = facts.stateful_set(spec)
     if facts.pod is not None:
         pod_spec: Mapping[str, Any] = facts.pod["spec"]
     elif live is not None and facts.claim is not None:
@@ -325,8 +357,7 @@ def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> b
 def _wrong_persistence(
     spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence
 ) -> Iterator[ClusterError]:
-    mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == VOLUME)
-    wanted = {"dir": next(mounts).rstrip("/"), **OURS}
+    wanted = {"dir": data_folder(container), **OURS}
     for name, value in persistence.settings.items():
         if value.rstrip("/") != wanted[name]:
             yield refused(

@@ -15,7 +15,16 @@ from sturdis.invocation import sturdis
 from sturdis.kubernetes import owners, placement
 from sturdis.kubernetes.troubles import container_statuses
 from sturdis.manifests import CONFIG_MAP, DEPLOYMENT, POD, SERVICE, STATEFUL_SET, Manifest, Ref
-from sturdis.render import downtime, hand_over, metadata, objects, plain, pod_scripts, workload
+from sturdis.render import (
+    downtime,
+    hand_over,
+    metadata,
+    network,
+    objects,
+    plain,
+    pod_scripts,
+    workload,
+)
 from sturdis.render.proxy import workload_ref
 from sturdis.spec import Access, Spec
 from sturdis.spec.proxy import Proxy
@@ -31,19 +40,15 @@ def group_refs(spec: Spec) -> list[Ref]:
     return [*(ref for ref in refs if ref not in shared), daemon_set]
 
 
-def _live_set(spec: Spec, facts: Facts) -> Manifest | None:
-    return facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-
-
 def scales_out(spec: Spec, facts: Facts) -> bool:
     """Return whether the spec turns a single server into three with sentinels."""
-    live = _live_set(spec, facts)
+    live = facts.stateful_set(spec)
     return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
 
 
 def scales_in(spec: Spec, facts: Facts) -> bool:
     """Return whether the spec turns three servers with sentinels into a single one."""
-    live = _live_set(spec, facts)
+    live = facts.stateful_set(spec)
     return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
 
 
@@ -54,7 +59,7 @@ def is_changed(spec: Spec, facts: Facts) -> bool:
 
 def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
     """Yield an error if a StatefulSet to adopt has sentinels, or the spec asks for them."""
-    live = _live_set(spec, facts)
+    live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
     if hand_over.has_sentinels(live):
@@ -73,7 +78,7 @@ def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
 
 def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
     """Yield why the topology cannot be changed now."""
-    live = _live_set(spec, facts)
+    live = facts.stateful_set(spec)
     if live is None or not is_changed(spec, facts):
         return
     if metadata.is_plain(spec) or not workload.has_start_script(live):
@@ -97,7 +102,7 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
         ClusterError: There are none, or they are not fit for it.
         SpecError: `spec.topology`.
     """
-    if _live_set(spec, facts) is None:
+    if facts.stateful_set(spec) is None:
         raise ClusterError(
             "cluster.not_found",
             f"namespace {spec.namespace} has no statefulset/{spec.name}",
@@ -273,18 +278,17 @@ def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     """Yield the effects of a change of profile or topology, and that one node has a quorum."""
-    live = _live_set(spec, facts)
+    live = facts.stateful_set(spec)
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
         yield plain.SCRIPT_REMOVED
-    was_plain = live is not None and owners.is_ours(live) and not workload.has_start_script(live)
-    if was_plain and not metadata.is_plain(spec):
-        yield plain.script_added(facts.commands)
     if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
         yield "; ".join(crowded)
     if scales_in(spec, facts):
         yield hand_over.sentinel_clients_warning(spec)
     elif scales_out(spec, facts) and not metadata.has_proxy(spec):
         yield hand_over.plain_clients_warning(spec)
+    elif scales_out(spec, facts) and (notice := network.lost_node_notice(spec)):
+        yield notice
 
 
 def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:

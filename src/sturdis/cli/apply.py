@@ -42,7 +42,7 @@ COLOURS = {"create": "green"} | dict.fromkeys(
 @click.option(
     "--prepare",
     is_flag=True,
-    help="Only prepare the servers for a topology change that GitOps will apply.",
+    help="Only prepare the servers for a change that GitOps will apply.",
 )
 @dry_run_option
 @yes_option
@@ -99,7 +99,7 @@ def command(
     if output.json:
         output.value(_values(spec, applied))
     elif not dry_run:
-        output.text(_prepared_text(spec) if prepare else _text(spec, applied))
+        output.text(_prepared_text(applied.plan) if prepare else _text(spec, applied))
     return CHECK_FAILED if applied.not_archived else OK
 
 
@@ -209,9 +209,11 @@ def _step_text(step: "Step") -> str:
     return "\n".join(lines)
 
 
-def _prepared_text(spec: "Spec") -> str:
-    text = f"ready    for topology: {spec.topology}\nnext     commit and push what render wrote"
-    if spec.topology == "single":
+def _prepared_text(plan: "Plan") -> str:
+    from sturdis.apply.plan import Action
+
+    text = "ready    for the spec\nnext     commit and push what render wrote"
+    if any(step.action is Action.HAND_OVER for step in plan.steps):
         text += "; to keep three servers instead, run this again with topology: sentinel"
     return text
 

@@ -54,7 +54,7 @@ COMMENT_WIDTH = 98
     "redis-operator or dragonfly-operator.",
 )
 @click.option(
-    "-y", "--yes", is_flag=True, help="Overwrite edited files, and accept a downgrade or a rename."
+    "-y", "--yes", is_flag=True, help="Overwrite edited files, and accept the problems shown."
 )
 @json_option
 @click.pass_obj
@@ -186,9 +186,9 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
         cli_output.ask(
             "Write it anyway?",
             yes=yes,
-            refused="nothing was written: the deployed server would lose its data or settings",
-            problems=plan.problems,
-            do="undo that change (engine.image may name a newer release); if nothing is deployed "
+            refused="nothing was written: a deployed server could lose its data or clients",
+            problems=plan.problems if output.json else (),  # else they stand just above
+            do="do as the problem says, or undo the change; if nothing is deployed "
             "yet, or the change is intended, repeat the command with --yes",
         )
         return

@@ -1,5 +1,6 @@
 """Finds the changes of a tree or a chart after which the server would not get its data."""
 
+import re
 from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
@@ -18,6 +19,10 @@ from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 
 MIGRATE = f"{sturdis()} migrate moves them (docs/migrate.md)"
+
+ENVIRONMENT_FILE = re.compile(
+    r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
+)
 
 ARCHIVER_REMOVED = "the archiver is removed, so the backups stop; archive.store keeps it"
 
@@ -91,6 +96,17 @@ def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderP
     return plan
 
 
+def removed_environments(plan: RenderPlan) -> Iterator[str]:
+    """Yield a problem for each environment whose overlay, or file in the chart, is removed."""
+    for change in plan.changes:
+        if change.new is None and (match := ENVIRONMENT_FILE.search(change.path)):
+            name = match[1] or match[2]
+            yield (
+                f"the environment {name} is removed, since the spec does not list it; to keep it, "
+                f"add {name}: {{}} below environments"
+            )
+
+
 def too_old(*deployments: Spec) -> Iterator[str]:
     """Yield a warning for each image that is too old to start."""
     for image in dict.fromkeys(map(specs.engine_image, deployments)):
@@ -106,12 +122,10 @@ def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Se
         plan = replace(plan, problems=(*plan.problems, problem))
     elif after.is_plain and not before.is_plain:
         plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
-    elif before.is_plain and not after.is_plain:
-        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_ADDED))
     if before.place != after.place:
         change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
     elif after.creates_claim and before.claim != after.claim:
-        change = "storage.existingClaim is gone, so a sync would"
+        change = f"the claim becomes {after.claim}, so a sync would"
     else:
         return plan
     problem = (

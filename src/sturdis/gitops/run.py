@@ -1,5 +1,6 @@
 """`render`: compare a folder with the tree of the spec, and write the differences."""
 
+import dataclasses
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from sturdis import formats
 from sturdis.commands import Commands, shell_command
 from sturdis.errors import OutputError, SpecError
-from sturdis.gitops import chart, compose, guards, topology, tree
+from sturdis.gitops import chart, compose, guards, handwritten, topology, tree
 from sturdis.gitops.tree import FileChange, RenderPlan
 from sturdis.invocation import sturdis
 from sturdis.local import files
@@ -102,9 +103,23 @@ def _plan(
         *(deployment.spec for deployment in (file.base, *file.environments.values()))
     )
     plan = replace(plan, warnings=(*access_warnings(file.base.spec), *too_old, *narrowed, *changed))
+    plan = replace(plan, problems=(*plan.problems, *guards.removed_environments(plan)))
     if sums_path not in existing:
         plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
+    if sums_path not in existing and sums_path == tree.sums_path(file):
+        plan = replace(plan, problems=(*plan.problems, *_takeover(folder, file, commands)))
     return guards.checked(plan, file, existing, rendered) if plan.changes else plan
+
+
+def _takeover(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
+    """Return the problems of rendering over a deployment that was written by hand."""
+    environment = file.base.spec.gitops.environment if file.environments else None
+    spec, root = file.deployment(environment).spec, f"{tree.APPS}/{file.base.spec.name}"
+    paths = (path.relative_to(folder).as_posix() for path in folder.glob(f"{root}/**/*.y*ml"))
+    commands = dataclasses.replace(
+        commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace
+    )
+    return handwritten.problems(spec, _read(folder, [f"{root}.yaml", *paths]).values(), commands)
 
 
 def _origin(file: SpecFile, folder: Path) -> str:

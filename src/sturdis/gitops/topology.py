@@ -1,10 +1,12 @@
-"""Warns of the steps needed before a change of `topology` is pushed: docs/move-or-scale.md."""
+"""Warns of the steps needed before a change of `topology`, or an unsafe restart, is pushed."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 from sturdis.commands import Commands
 from sturdis.gitops import chart, earlier
-from sturdis.render import downtime, hand_over, metadata, objects
+from sturdis.manifests import Manifest
+from sturdis.render import downtime, hand_over, metadata, network, objects, workload
 from sturdis.spec import Spec
 from sturdis.spec.file import SpecFile
 
@@ -12,7 +14,7 @@ RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
 
 
 def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
-    """Yield a warning for each deployment that has another topology in the existing files.
+    """Yield a warning for each deployment that needs `apply --prepare`, by its existing files.
 
     Args:
         file: The spec.
@@ -20,17 +22,25 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
         commands: Builds the command lines that messages suggest for the spec.
     """
     for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
-        before = _rendered_before(file.base.spec.name, name, found)
+        before = earlier.stateful_set(file.base.spec.name, name, found)
         spec = objects.closed(deployment.spec)
-        if before is None or before[0] == metadata.is_replicated(spec):
-            continue
         chosen = ("--env", name) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *chosen)
-        for warning in _deployment_warnings(spec, before[1], prepare):
-            yield f"{name}: {warning}"
+        with suppress(*earlier.UNREADABLE):  # edited by hand, which the plan already reports
+            if before and metadata.is_rendered(before):
+                for warning in _deployment_warnings(spec, before, prepare):
+                    yield f"{name}: {warning}"
 
 
-def _deployment_warnings(spec: Spec, secret_before: str | None, prepare: str) -> Iterator[str]:
+def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
+    if not workload.survives_torn_write(before):
+        yield (
+            "if this server has ever started after a torn write, its restart could run finished "
+            f"jobs again. Before you push: {prepare}"
+        )
+    if hand_over.has_sentinels(before) == metadata.is_replicated(spec):
+        return
+    secret_before = hand_over.secret_of(before)
     first, secret = metadata.pod_name(spec), spec.access.password_secret
     if metadata.is_replicated(spec):
         yield (
@@ -44,6 +54,8 @@ def _deployment_warnings(spec: Spec, secret_before: str | None, prepare: str) ->
             )
         if not metadata.has_proxy(spec):
             yield hand_over.plain_clients_warning(spec)
+        if notice := network.lost_node_notice(spec):
+            yield notice
         return
     yield (
         f"three servers become one. A plain sync stops the master, whose last jobs {first} may "
@@ -53,14 +65,3 @@ def _deployment_warnings(spec: Spec, secret_before: str | None, prepare: str) ->
     if secret is None and not spec.access.open:
         kept = f"access: {{passwordSecret: {secret_before}}}"
         yield f"the server loses its password; to keep it, add {kept} to the spec"
-
-
-def _rendered_before(
-    name: str, environment: str, existing: Mapping[str, str]
-) -> tuple[bool, str | None] | None:
-    """Return whether an environment had sentinels, and its Secret; None if that is unreadable."""
-    before = earlier.stateful_set(name, environment, existing)
-    try:
-        return (hand_over.has_sentinels(before), hand_over.secret_of(before)) if before else None
-    except (*earlier.UNREADABLE, StopIteration):
-        return None  # edited by hand, which the plan already reports

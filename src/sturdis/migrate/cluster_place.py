@@ -27,7 +27,7 @@ AUTHORITY = "tls-ca-cert-file"
 """The setting that a server needs in order to replicate from a master over TLS."""
 
 READY_SECONDS = 60.0
-"""Seconds to wait for a synced pod to become ready. Services route only to ready pods."""
+"""Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
 
 QUIET_SECONDS = 1.5
 """Seconds without clients after which none is expected back. BullMQ reconnects after one."""

@@ -1,5 +1,6 @@
-"""What `apply`, `render` and scripts/topology.sh share about a change of master or topology."""
+"""What `apply`, `render` and topology.sh share about a change of master, topology or owner."""
 
+from sturdis.commands import Commands
 from sturdis.manifests import Manifest
 from sturdis.render import metadata, pod_scripts
 from sturdis.render.redis_conf import PROMOTABLE, STURDIS
@@ -84,6 +85,15 @@ def secret_of(stateful_set: Manifest) -> str | None:
                 reference: dict[str, str] = source.get("secretKeyRef") or {}
                 return reference.get("name")
     return None
+
+
+def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
+    """Return the steps after a rendered tree was pushed in the place of a handwritten one."""
+    orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
+    return (
+        f"wait until the sync has failed on the StatefulSet, then: {orphan}",
+        f"if Argo CD has stopped retrying by then: argocd app sync {spec.name}",
+    )
 
 
 def sentinel_clients_warning(spec: Spec) -> str:

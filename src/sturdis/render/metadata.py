@@ -41,6 +41,12 @@ def selector(spec: Spec) -> dict[str, str]:
     return {"app.kubernetes.io/name": spec.name, MANAGED_BY: MANAGER}
 
 
+def is_rendered(stateful_set: Manifest) -> bool:
+    """Return whether Sturdis has rendered a StatefulSet, whoever has applied it."""
+    selected = (stateful_set["spec"].get("selector") or {}).get("matchLabels") or {}
+    return selected.get(MANAGED_BY) == MANAGER
+
+
 def labels(spec: Spec, component: str = "") -> dict[str, str]:
     """Return the labels of an object of the deployment."""
     return selector(spec) | ({COMPONENT: component} if component else {})
@@ -125,6 +131,11 @@ def pod_numbers(spec: Spec) -> range:
 def pod_name(spec: Spec, number: int = 0) -> str:
     """Return the name of a pod, and of its own Service if it has one."""
     return f"{spec.name}-{number}"
+
+
+def pod_selector(spec: Spec, number: int = 0) -> dict[str, str]:
+    """Return the labels that select one of the deployment's pods."""
+    return selector(spec) | {"statefulset.kubernetes.io/pod-name": pod_name(spec, number)}
 
 
 def claim_name(spec: Spec, number: int = 0) -> str:

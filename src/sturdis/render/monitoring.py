@@ -93,13 +93,14 @@ class Alert(Struct, frozen=True):
     summary: str
     description: str
 
-    def rule(self, runbooks: str | None = None) -> Manifest:
+    def rule(self, runbooks: str | None = None, *, is_plain: bool = False) -> Manifest:
         """Return the alert as a rule for Prometheus.
 
         Args:
             runbooks: URL of the runbook document; None names its path in the repository.
+            is_plain: Whether to leave that path out: a plain tree stands on its own.
         """
-        link = "runbook_url" if runbooks else "runbook"
+        link = {"runbook_url" if runbooks else "runbook": runbook(self.name, runbooks or RUNBOOKS)}
         return {
             "alert": self.name,
             "expr": self.expr,
@@ -108,17 +109,16 @@ class Alert(Struct, frozen=True):
             "annotations": {
                 "summary": self.summary,
                 "description": self.description,
-                link: runbook(self.name, runbooks or RUNBOOKS),
+                **(link if runbooks or not is_plain else {}),
             },
         }
 
 
 def prometheus_rule(spec: Spec) -> Manifest:
     """Return the PrometheusRule with all alerts of the deployment."""
-    group = {
-        "name": f"{spec.namespace}.{spec.name}",
-        "rules": [alert.rule(spec.monitoring.runbook_url) for alert in alerts(spec)],
-    }
+    url, is_plain = spec.monitoring.runbook_url, metadata.is_plain(spec)
+    rules = [alert.rule(url, is_plain=is_plain) for alert in alerts(spec)]
+    group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"groups": [group]},

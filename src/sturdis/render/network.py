@@ -33,16 +33,16 @@ def service(spec: Spec) -> Manifest:
 
     It leads to the proxy if there is one. Several servers without one offer only their sentinels.
     """
-    routing: Manifest = {"selector": metadata.selector(spec), "ports": client_ports(spec)}
-    if metadata.has_proxy(spec):
-        routing["selector"] = metadata.proxy_selector(spec)
-        if spec.proxy.every_node:
-            routing["internalTrafficPolicy"] = "Local"
-        elif spec.proxy.same_node:
-            routing["trafficDistribution"] = "PreferSameNode"
-    elif metadata.is_replicated(spec):
+    if not metadata.has_proxy(spec) and not metadata.is_replicated(spec):
+        return _to_pod(spec, 0, spec.name)
+    routing: Manifest = {"selector": metadata.proxy_selector(spec), "ports": client_ports(spec)}
+    if not metadata.has_proxy(spec):
+        routing = {"publishNotReadyAddresses": True, "selector": metadata.selector(spec)}
         routing["ports"] = [port("sentinel", SENTINEL_PORT)]
-        routing = {"publishNotReadyAddresses": True} | routing
+    elif spec.proxy.every_node:
+        routing["internalTrafficPolicy"] = "Local"
+    elif spec.proxy.same_node:
+        routing["trafficDistribution"] = "PreferSameNode"
     return manifests.SERVICE.manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"type": "ClusterIP", **routing},
@@ -54,16 +54,23 @@ def pod_service(spec: Spec, number: int) -> Manifest:
 
     Its address stays while the pod is replaced, and refuses connections while there is none.
     """
-    name = metadata.pod_name(spec, number)
+    return _to_pod(spec, number, metadata.pod_name(spec, number), metadata.MEMBER)
+
+
+def _to_pod(spec: Spec, number: int, name: str, component: str = "") -> Manifest:
+    """Return a Service that leads to one pod, also while that is not ready.
+
+    An exporter that does not start makes the pod unready, and must not cut the clients off. And
+    members of a group must find each other in order to become ready.
+    """
     # kube-score does not know the pod-name label that the StatefulSet controller adds.
-    ignored = {"kube-score/ignore": "service-targets-pod"}
+    ignored = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
     return manifests.SERVICE.manifest(
-        metadata=metadata.meta(spec, name, component=metadata.MEMBER, annotations=ignored),
+        metadata=metadata.meta(spec, name, component=component, annotations=ignored),
         spec={
             "type": "ClusterIP",
-            # Members of a group must find each other in order to become ready.
-            **({"publishNotReadyAddresses": True} if metadata.is_replicated(spec) else {}),
-            "selector": metadata.selector(spec) | {"statefulset.kubernetes.io/pod-name": name},
+            "publishNotReadyAddresses": True,
+            "selector": metadata.pod_selector(spec, number),
             "ports": client_ports(spec),
         },
     )
@@ -162,7 +169,8 @@ def lost_node_notice(spec: Spec) -> str:
 
 def client_ports(spec: Spec) -> list[Manifest]:
     """Return the ports that clients connect to."""
-    ports = [port("redis", REDIS_PORT)]
+    # By number, since the pod of a deployment that is being taken over may not name its port.
+    ports = [port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT}]
     if spec.access.tls_secret:
         ports.append(port("redis-tls", TLS_PORT))
     if metadata.is_replicated(spec):

@@ -235,9 +235,8 @@ def served_port(spec: Spec, service: "LiveObject" = None) -> int:
         spec: The deployment's spec.
         service: The Service in the cluster, if known: earlier releases rendered no proxy.
     """
-    is_direct = isinstance(service, dict) and service["spec"].get("selector") == metadata.selector(
-        spec
-    )
+    selector = service["spec"].get("selector") if isinstance(service, dict) else None
+    is_direct = selector in (metadata.selector(spec), metadata.pod_selector(spec))
     return REDIS_PORT if metadata.has_proxy(spec) and not is_direct else client_port(spec)
 
 

@@ -1,36 +1,35 @@
 """The command and probes of `profile: plain`: docs/decisions/kubernetes.md#plain-profile."""
 
+import re
+
 from msgspec import structs
 
 from sturdis import liveness
-from sturdis.commands import Commands
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
 from sturdis.spec import Spec
 
-SETTINGS = (
-    "appendonly", "appendfsync", "maxmemory-policy", "maxmemory", "save", "dir", "protected-mode",
-    "tcp-keepalive", "aof-timestamp-enabled",
-    "tls-port", "tls-cert-file", "tls-key-file", "tls-auth-clients",
-)  # fmt: skip
-"""The settings of redis.conf that become arguments. The others keep the server's defaults.
-
-Redis 6 rejects aof-timestamp-enabled. Otherwise it would start empty beside the files of Redis 7.
-"""
+SETTINGS = {
+    "appendonly": "",
+    "appendfsync": "",
+    "maxmemory-policy": "",
+    "maxmemory": "refuse writes before the kernel kills the server; a rewrite needs the rest",
+    "save": "no snapshots beside the append-only file: a failed one would stop all writes",
+    "dir": "the volume",
+    "protected-mode": "it would refuse other pods while there is no password",
+    "tcp-keepalive": "close the connections of a lost node after two minutes, not ten",
+    "aof-timestamp-enabled": "dates the writes, and stops Redis 6, which would start empty",
+    "tls-port": "clients may encrypt; probes and the exporter stay on 6379",
+    "tls-cert-file": "from the TLS Secret",
+    "tls-key-file": "its private key",
+    "tls-auth-clients": "clients log in by password, not by certificate",
+}
+"""The settings of redis.conf that become arguments, each with its comment in the manifest."""
 
 ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
 SCRIPT_REMOVED = (
-    "profile: plain removes the check of the data before each start, and most alerts "
-    "(docs/kubernetes.md#choose-a-profile)"
-)
-
-_REWRITTEN = "aof_rewrite_in_progress:0 and aof_last_bgrewrite_status:ok"
-
-_MAY_REFUSE = "profile: full may refuse to start on a file whose torn end a plain server has cut"
-
-SCRIPT_ADDED = (
-    f"{_MAY_REFUSE}. Before you deploy it, send BGREWRITEAOF to the server, and wait for its end "
+    "profile: plain removes the check for damaged files before each start, and most alerts "
     "(docs/kubernetes.md#choose-a-profile)"
 )
 
@@ -53,18 +52,51 @@ USERS = (
 """The same users as in the full profile, so that both work with the same Secret."""
 
 
+SOCKET = "/dev/shm/first-load.sock"  # noqa: S108  the container's own, and writable on a full volume
+
+START = """\
+trap exit TERM
+# A server cuts a torn write off its file, but leaves the transaction open until its next load.
+# Later jobs would then be lost, or run twice. So a torn file is first loaded without clients,
+# by a replica without a master, which writes nothing itself.
+for file in %(data)s/appendonlydir/*.incr.aof; do
+  if [ -s "$file" ] && ! %(kind)s-check-aof "$file" >/dev/null; then
+    serve "$@" --port 0 --unixsocket %(socket)s --replicaof 127.0.0.1 0 \\
+      --auto-aof-rewrite-percentage 0%(no_tls)s &
+    until %(kind)s-cli -s %(socket)s ping 2>&1 | grep -q PONG; do
+      kill -0 $! 2>/dev/null && sleep 0.1 || exit 1
+    done
+    kill $!; wait
+  fi
+done
+serve "$@"
+"""
+
+
 def command(spec: Spec, setup: ServerSetup) -> list[str]:
     """Return the command of the server's container, with its settings."""
-    server = f"{spec.engine.kind}-server"
+    kind = spec.engine.kind
+    server = f"{kind}-server"
     lines = {directive.name: directive.line for directive in redis_conf.directives(spec, setup)}
     settings = [f"--{lines[name]}" for name in SETTINGS if name in lines]
-    if spec.access.password_secret is None:
-        return [server, *settings]
-    return ["sh", "-c", _with_users(server), server, *settings]
+    script = f'serve() {{ exec {server} "$@"; }}\n'
+    if spec.access.password_secret:
+        script = _with_users(server)
+    no_tls = " --tls-port 0" if setup.certificate else ""
+    script += START % {"kind": kind, "data": setup.folder, "socket": SOCKET, "no_tls": no_tls}
+    return ["sh", "-c", script, server, *settings]
+
+
+def commented(text: str) -> str:
+    """Return YAML with a comment after each of the server's arguments that has one."""
+    for name, comment in SETTINGS.items():
+        if comment:
+            text = re.sub(rf"(?m)^ *- --{name} .*", rf"\g<0>  # {comment}", text)
+    return text
 
 
 def _with_users(server: str) -> str:
-    """Return shell commands that start the server, and give it its users on standard input.
+    """Return the shell function that starts the server, and gives it its users on standard input.
 
     Digests need no quoting, whatever a password contains.
     """
@@ -73,9 +105,9 @@ def _with_users(server: str) -> str:
         "# Passwords go to standard input, where ps does not show them. None may be empty.\n"
         f": {required}\n"
         """digest() { printf %s "$1" | sha256sum | cut -c 1-64; }\n"""
-        f'exec {server} - "$@" <<EOF\n'
+        f'serve() {{ exec {server} - "$@" <<EOF\n'
         f"{''.join(map(_user_line, USERS))}"
-        "EOF\n"
+        "EOF\n}\n"
     )
 
 
@@ -99,19 +131,3 @@ def probe(spec: Spec, what: str) -> list[str]:
         return [cli, "ping"]
     replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)
     return ["sh", "-c", f"{cli} ping | grep -E '{replies}'"]
-
-
-def rewrite_first(commands: Commands) -> str:
-    """Return the steps that replace a file in which a torn write has left a transaction open."""
-    return (
-        f"{commands.redis('bgrewriteaof')}    before any restart\n"
-        f"{commands.redis('info', 'persistence')}    until it shows {_REWRITTEN}"
-    )
-
-
-def script_added(commands: Commands) -> str:
-    """Return the warning for a change to the full profile."""
-    return (
-        f"{_MAY_REFUSE}. Before you apply it, run `{commands.redis('bgrewriteaof')}`, and wait "
-        f"until `{commands.redis('info', 'persistence')}` shows {_REWRITTEN}"
-    )

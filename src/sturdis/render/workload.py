@@ -171,7 +171,7 @@ START_PERIOD = 1
 """Seconds between two startup probes."""
 
 UNREADY_PROBES = 3
-"""Failed probes in a row until the pod is unready. Not 1, since clients have no other pod."""
+"""Failed probes in a row until the pod is unready. Not 1, since `apply` replaces such a pod."""
 
 EXPORTER_DEFAULT_PORT = 9121
 """The exporter's port in a pod if the spec has port 0 (any free port), which only `up` supports."""
@@ -226,10 +226,20 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
 
 
 def has_start_script(manifest: Manifest) -> bool:
-    """Return whether the server of a StatefulSet is started by the full profile's script."""
-    containers = manifest["spec"]["template"]["spec"]["containers"]
+    """Return whether the server of a pod or StatefulSet is started by the full profile's script."""
     script = f"{metadata.CONFIG_FOLDER}/{START}"
-    return any(script in container.get("command", ()) for container in containers)
+    return any(script in word for word in _command_words(manifest))
+
+
+def survives_torn_write(manifest: Manifest) -> bool:
+    """Return whether the server of a pod or StatefulSet never leaves a transaction open."""
+    loads_twice = any(plain.SOCKET in word for word in _command_words(manifest))
+    return loads_twice or has_start_script(manifest)
+
+
+def _command_words(manifest: Manifest) -> Iterator[str]:
+    for container in manifest["spec"].get("template", manifest)["spec"]["containers"]:
+        yield from container.get("command") or ()
 
 
 def exporter_port(spec: Spec) -> int:
@@ -479,7 +489,7 @@ def _exporter(spec: Spec) -> Manifest:
         },
         "securityContext": confined(),
         **({"volumeMounts": [_config_mount()]} if has_scripts else {}),
-        # Only checks that it listens: an exporter that hangs must not make the server unready.
+        # Only checks that it listens: an exporter that hangs must not make the pod unready.
         "readinessProbe": {"tcpSocket": {"port": "metrics"}, "periodSeconds": 2},
         "livenessProbe": {
             "httpGet": {"path": "/health", "port": "metrics"},

@@ -10,6 +10,8 @@ from typing import Any, cast
 
 import yaml
 
+from sturdis.render import plain
+
 _PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./@+-]*(:[A-Za-z0-9_./@+-]+)*")
 """Words that are strings in every version of YAML, except for `_RESERVED`."""
 
@@ -94,7 +96,7 @@ def document(
 ) -> str:
     """Return a document, with its keys in their order and an optional comment above.
 
-    `compact` writes as people do: short lists and mappings on one line, and fewer quotes.
+    `compact` writes as people do: short collections on one line, fewer quotes, and comments.
     """
     if compact:
         writer = _COMPACT_WRITER
@@ -102,6 +104,8 @@ def document(
         value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_ENDLESS,
         default_flow_style=False,
     )  # fmt: skip
+    if compact:
+        text = plain.commented(text)
     return f"# {comment}\n{text}" if comment else text
 
 

@@ -424,7 +424,8 @@ class Monitoring(Section, frozen=True):
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
             description="Address of docs/operations.md where your team reads it; each alert then "
-            "has a runbook_url that can be clicked. Default none: alerts name the file."
+            "has a runbook_url that can be clicked. Default none: those of the full profile name "
+            "the file."
         ),
     ] = msgspec.field(default=None, name="runbookURL")
     dashboard: Annotated[
@@ -527,9 +528,8 @@ class Spec(Section, frozen=True):
         Literal["full", "plain"],
         Meta(
             description="How much is rendered. plain: one server with its exporter and three "
-            "alerts, and no start script; a password adds a few lines of shell. full: also a "
-            "start script that checks the data, all alerts and a dashboard. Default full "
-            "(docs/kubernetes.md)."
+            "alerts. full: also a start script that checks the data, all alerts and a dashboard. "
+            "Default full (docs/kubernetes.md)."
         ),
     ] = "full"
 

@@ -32,7 +32,7 @@ KINDS = {
     "container": ("pod.container", "The kubelet cannot create the container as it is configured."),
     "memory": ("memory.killed", MEMORY),
     "crash": ("pod.crash", "It keeps exiting, and is restarted after longer and longer delays."),
-    "probe": ("pod.unready", "Until its probe succeeds, the Service sends no clients to the pod."),
+    "probe": ("pod.unready", "The container runs, but does not pass its probe."),
 }
 """Maps the first word of `Trouble.about` to a diagnosis's id and explanation."""
 

@@ -1,5 +1,6 @@
 """Checks on the deployment's Kubernetes objects: pod, PVC, Service and monitoring."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -193,7 +194,8 @@ def by_git(do: str, spec: Spec, facts: ServerFacts) -> str:
     commands = facts.cluster.commands
     # The rendered tree covers all environments, so the command names none.
     render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
-    return do.replace(commands.sturdis("apply"), f"{render}    and commit the result")
+    apply = re.escape(commands.sturdis("apply")) + "(?! --prepare)"
+    return re.sub(apply, lambda _match: f"{render}    and commit the result", do)
 
 
 def _is_ours(namespace: Manifest) -> bool:
@@ -307,21 +309,34 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
         return unknown(f"service {spec.name} leads to a proxy that the spec does not have", apply)
     proxy = workload_ref(spec)
     backend = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
-    if problem := _misrouting(service, backend["spec"].get("template", backend), wanted):
-        return failed(f"service {spec.name}{problem}", apply)
+    problem = _misrouting(service, backend["spec"].get("template", backend), wanted)
+    name = cluster.pod["metadata"]["name"]
+    nearest = cluster.live.get(Ref(SERVICE, name, spec.namespace)) if is_proxied else service
+    needs_ready = isinstance(nearest, dict) and not nearest["spec"].get("publishNotReadyAddresses")
+    if needs_ready and not is_ready(cluster.pod):
+        problem = problem or f" has no endpoint for the server, since {name} is not ready"
+    if problem:
+        return failed(f"service {spec.name}{problem}", _to_route(spec, cluster))
     if service["spec"].get("clusterIP") == "None":
         evidence = "is headless: clients keep the address of a deleted pod"
         do = cluster.commands.kubectl("describe", "service", spec.name)
         return warned(f"service {spec.name} {evidence}", do)
     if is_proxied:
         return _proxy(spec, backend, cluster.commands.kubectl("describe", str(proxy)))
-    name = cluster.pod["metadata"]["name"]
     evidence = f"service {spec.name} leads to port {wanted} of {name}"
     if metadata.has_proxy(spec) and is_direct:
         evidence += ", not yet through the spec's proxy"
     elif metadata.has_proxy(spec):
         return warned(f"{evidence}, and not to the master: clients must speak Sentinel", apply)
     return passed(evidence)
+
+
+def _to_route(spec: Spec, cluster: ClusterFacts) -> str:
+    """Return the advice for a Service that misses its pod."""
+    if metadata.selector(spec).items() <= cluster.pod["metadata"].get("labels", {}).items():
+        return cluster.commands.sturdis("apply")
+    prepare = cluster.commands.sturdis("apply", "--prepare")
+    return f"{prepare}    labels a pod that Sturdis did not deploy, and says how to go on"
 
 
 def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen
-from sturdis.render import metadata, objects, plain
+from sturdis.render import metadata, objects
 from sturdis.render.pod_scripts import IN_A_POD
 from sturdis.report import Severity, Verdict
 from sturdis.spec import Spec
@@ -94,15 +94,15 @@ def _to_own_folder(facts: ServerFacts) -> str:
 
 
 def _left_open(facts: ServerFacts, place: str | Unseen) -> Judgement:
-    rewrite = plain.rewrite_first(facts.commands)
+    rewrite = f"{facts.commands.redis('bgrewriteaof')}    before any restart, and until this passes"
     if isinstance(place, Unseen):
-        return unknown(f"the server cut its file, perhaps inside MULTI: {place.reason}", rewrite)
+        return unknown(f"its append-only file could not be read: {place.reason}", rewrite)
     return failed(
-        f"when it started, the server cut {place}, after a MULTI without its EXEC",
+        f"{place} has no EXEC",
         rewrite,
         problem="do not restart: the append-only file has an unfinished transaction",
-        why="The next start can lose later writes, or apply half of that transaction; with "
-        "profile: full it can refuse the file. The server's memory is intact.",
+        why="The next start can lose later writes, or run finished jobs again. The server's "
+        "memory is not affected until then.",
     )
 
 
@@ -112,7 +112,7 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
         return _left_open(facts, facts.cluster.open_transaction)
     if facts.cluster is not None and metadata.is_plain(spec):
         return not_applicable(
-            "with profile: plain, nothing examines the volume before a start",
+            "with profile: plain, nothing looks for a snapshot before a start",
             "profile: full in the spec refuses to start empty beside a snapshot",
         )
     if has_our_file(facts):

@@ -5,7 +5,7 @@ import re
 from sturdis import servers
 from sturdis.facts import NotVisible, ServerFacts
 from sturdis.precautions import may_empty
-from sturdis.render import plain, redis_conf
+from sturdis.render import redis_conf, workload
 from sturdis.render.redis_conf import ServerSetup
 from sturdis.report import Severity
 from sturdis.servers import Release
@@ -87,16 +87,12 @@ def _advice_to_run(release: Release) -> str:
     return f"run {release} or a later {major}.{minor}.x"
 
 
-def _remedy(defect: servers.Defect, spec: Spec, facts: ServerFacts) -> str:
-    if defect.guarded and facts.cluster is not None and spec.profile == "plain":
-        return (
-            f"{plain.rewrite_first(facts.commands)}\n"
-            "then set profile: full in the spec, which cuts a torn end before the server reads it"
-        )
-    return defect.do if facts.slots is None else IN_A_CLUSTER
+def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
+    in_a_safe_pod = facts.cluster is not None and workload.survives_torn_write(facts.cluster.pod)
+    return defect.guarded and (facts.guarded or in_a_safe_pod)
 
 
-def _defects(spec: Spec, facts: ServerFacts) -> Judgement:
+def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     fields = known(facts.info, facts.commands.redis("info", "server"))
     if other := servers.other_product(fields):
         return _defects_of_other_product(other)
@@ -110,10 +106,10 @@ def _defects(spec: Spec, facts: ServerFacts) -> Judgement:
     if not defects and not vulnerabilities:
         return passed("none known")
     harmful = [
-        defect for defect in defects if defect.costs_jobs and not (defect.guarded and facts.guarded)
+        defect for defect in defects if defect.costs_jobs and not _is_prevented(defect, facts)
     ]
     evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
-    steps = [_remedy(defect, spec, facts) for defect in harmful]
+    steps = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
     harms = ["can lose jobs"] if harmful else []
     if vulnerabilities:
         harms.insert(0, "lets clients run code")
@@ -142,7 +138,7 @@ def _defects_of_other_product(name: str) -> Judgement:
 
 
 def _described(defect: servers.Defect, facts: ServerFacts) -> str:
-    prevented = " (prevented by the guard)" if defect.guarded and facts.guarded else ""
+    prevented = " (prevented by the guard)" if _is_prevented(defect, facts) else ""
     return f"{defect.what} [{defect.reference}]{prevented}"
 
 

@@ -1,0 +1,118 @@
+"""A handwritten deployment that Argo CD keeps becomes a rendered one, by the steps of `render`."""
+
+import json
+import re
+import time
+
+import pytest
+
+from tests.cluster import gitops, pods
+from tests.cluster.applying import typed
+from tests.cluster.deployments import IMAGE, POD, Deployed
+from tests.cluster.diagnosed import doctor
+from tests.cluster.machine import argocd
+from tests.cluster.plain_client import PlainClient
+from tests.support.running import sturdis
+
+pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
+
+NAMESPACE, ROOT = "sturdis-takeover", "apps/infrastructure/redis"
+FLAGS = ("--appendonly yes", "--maxmemory-policy noeviction", "--protected-mode no", "--dir /data")
+
+SPEC = f"""\
+profile: plain
+namespace: {NAMESPACE}
+engine: {{image: "{IMAGE}"}}
+memory: {{limit: 128Mi}}
+"""
+
+
+def handwritten(origin, labels):
+    """Return the files of a server that runs as root, and names no port."""
+    mounts = [{"name": "data", "mountPath": "/data"}]
+    server = {"name": "redis", "image": IMAGE, "command": ["redis-server", *FLAGS]}
+    pod = {"containers": [server | {"volumeMounts": mounts}], "securityContext": {"runAsUser": 0}}
+    stateful_set = {
+        "replicas": 1,
+        "serviceName": "redis",
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": pod},
+        "volumeClaimTemplates": [pods.claim("data", "20Gi")],
+    }
+    application = {
+        "project": "default",
+        "source": {"repoURL": origin, "targetRevision": "main", "path": f"{ROOT}/base"},
+        "destination": {"server": "https://kubernetes.default.svc", "namespace": NAMESPACE},
+        "syncPolicy": {"automated": {"prune": True, "selfHeal": True}},
+    }
+    service = {"selector": labels, "ports": [{"port": 6379}]}
+
+    def manifest(version, kind, namespace=NAMESPACE, **fields):
+        meta = {"name": "redis", "namespace": namespace}
+        return {"apiVersion": version, "kind": kind, "metadata": meta, **fields}
+
+    return {
+        f"{ROOT}.yaml": manifest("argoproj.io/v1alpha1", "Application", "argocd", spec=application),
+        f"{ROOT}/base/set.yaml": manifest("apps/v1", "StatefulSet", spec=stateful_set),
+        f"{ROOT}/base/service.yaml": manifest("v1", "Service", spec=service),
+        f"{ROOT}/base/secret.yaml": manifest("v1", "Secret"),
+        f"{ROOT}/base/kustomization.yaml": {
+            "resources": ["set.yaml", "service.yaml", "secret.yaml"]
+        },
+    }
+
+
+def has_failed(status):
+    return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
+
+
+def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, tell):
+    repository = gitops.repository(tmp_path)
+    folder, deployed = repository.folder, Deployed(cluster, NAMESPACE, repository.spec)
+    origin = repository.git("remote", "get-url", "origin")
+    for path, content in handwritten(origin, {"app": "redis"}).items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(json.dumps(content))
+    repository.git("add", "--all")
+    repository.git("commit", "--quiet", "--message=Deploy Redis")
+    repository.git("push", "--quiet", "origin", "main")
+
+    def type_step(pattern):
+        (command,) = re.findall(pattern, refused.stderr)
+        done = typed(command + " --yes" * command.startswith("sturdis"), folder)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    with (
+        argocd.running(),
+        cluster.namespace(NAMESPACE),
+        gitops.applied(cluster, repository, "redis") as application,
+    ):
+        application.settled(repository.git("rev-parse", "HEAD"))
+        first, second = PlainClient(cluster, NAMESPACE), PlainClient(cluster, NAMESPACE, "second")
+        first.start()
+        began, old = time.time(), deployed.get("pod", POD)["metadata"]["uid"]
+
+        repository.spec.write_text(SPEC)
+        refused = sturdis("render", cwd=folder)
+        assert refused.returncode == 2
+        type_step(r"\d\. (sturdis apply .*?)    ")
+        type_step(r"(kubectl .* annotate .*?)    ")
+        commit = repository.commit(SPEC, "--yes")
+        type_step(r"kubectl apply -f .*")
+        application.refresh()
+        application.until(has_failed)
+        second.start()
+        assert "cluster.service" not in doctor(deployed, "--env", "prod").ids
+        assert deployed.get("pod", POD)["metadata"]["uid"] == old
+        type_step(r"kubectl .* --cascade=orphan")
+        application.until(lambda status: gitops.last_synced(status) == commit)
+        deployed.kubectl("rollout", "status", "statefulset/redis", "--timeout=120s")
+
+        for client in (first, second):
+            client.wait_flowing(time.time())
+            assert client.lost(POD) == set()
+        tell(f"takeover under Argo CD: longest gap {first.longest_gap(began):.0f} s, no job lost")
+        events = deployed.get("events", f"--field-selector=involvedObject.name={POD}")["items"]
+        assert len({event["involvedObject"]["uid"] for event in events}) == 2
+        assert len(deployed.get("pod", POD)["spec"]["containers"]) == 2
+        assert deployed.get("secret", "redis")
