@@ -8,17 +8,18 @@ LOCAL := --ignore=tests/cluster --ignore=tests/npm
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
-.PHONY: help up npm test-npm test test-all tiers check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up render npm test-npm test test-all tiers check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
 	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
+	@echo "make render   render apps/sturdis.yaml into apps/infrastructure, for this clone's origin"
 	@echo "make test     run the quick tests, and each command's main job (TESTS=path: only those)"
 	@echo "make test-all run the slow tests, too (THOROUGH=1: and the exhaustive ones)"
 	@echo "make tiers    say what this machine lacks for some tests, and how to get it"
 	@echo "make check    format check, ruff, mypy on the source, import-linter, then make test"
 	@echo "make lint     what make check does before the tests"
 	@echo "make format   format the code"
-	@echo "make docs     regenerate the reference pages from the code"
+	@echo "make docs     regenerate the reference pages and apps/infrastructure from the code"
 	@echo "make bench    measure start-up and overhead against the bare server, in the same run"
 	@echo "make drill-record  thousands of faults, an hour; writes docs/drill-record.md"
 	@echo "make repair-record   damage folders and count the jobs that repair keeps (docs/drill-record.md)"
@@ -50,6 +51,9 @@ help:
 up: .venv/runtime.stamp
 	@$(RUN)/python -c '' 2>/dev/null || scripts/venv runtime
 	@exec $(RUN)/sturdis up $(ARGS)
+
+render: .venv/runtime.stamp
+	@$(RUN)/sturdis render --spec apps/sturdis.yaml $(ARGS)
 
 # Compiled code is kept: many tests start another Python. In a new clone each test process would compile it all.
 .venv/compiled.stamp: .venv/dev.stamp

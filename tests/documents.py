@@ -75,10 +75,8 @@ def matches(printed: str, expected: str) -> bool:
 def work_folder(folder: Path) -> Iterator[dict[str, str]]:
     """Fill `folder` with links to the work tree; give the environment to run examples in."""
     for entry in ROOT.iterdir():
-        if entry.suffix not in {
-            ".yaml",
-            ".yml",
-        }:  # examples write such files, and a user may own one
+        # Examples write such files, and a user may own one.
+        if entry.suffix not in {".yaml", ".yml"} and entry.name != "apps":
             (folder / entry.name).symlink_to(entry)
     scripts = str(Path(sys.executable).parent)
     tools = (tiers.kubectl(), tiers.helm(), tiers.compose())

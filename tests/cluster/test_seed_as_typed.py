@@ -8,15 +8,13 @@ from tests.cluster import gitops, plain_client
 from tests.cluster.clusters import Shell
 from tests.cluster.deployments import IMAGE
 from tests.cluster.machine import argocd
+from tests.documents import ROOT
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 
-SPEC = f"""\
-access: {{open: true}}
-engine: {{image: "{IMAGE}"}}
-memory: {{limit: 128Mi}}
-"""
+SPEC = (ROOT / "apps/sturdis.yaml").read_text().replace("1Gi", "128Mi")
+SPEC += f'engine: {{image: "{IMAGE}"}}\n'
 
 DEPLOY = "kubectl apply -f apps/infrastructure/redis.yaml"
 WAIT = "kubectl wait --for=condition=ready pod -n redis redis-0 --timeout=60s"
@@ -66,7 +64,7 @@ await queue.add('greet', { word: 'hello' });
 @pytest.mark.parametrize("profile", ["plain", "full"])
 def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
     repository, shell = gitops.repository(tmp_path), Shell(cluster)
-    commit = repository.commit(f"{SPEC}profile: {profile}\n")
+    commit = repository.commit(SPEC.replace("profile: plain", f"profile: {profile}"))
     application = gitops.Application(cluster, "redis")
     with argocd.running(), cluster.namespace("redis", create=False):
         try:

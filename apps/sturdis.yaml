@@ -1,0 +1,11 @@
+# The spec of apps/infrastructure. After a change, run `make render`, commit and push.
+# `sturdis spec show --spec apps/sturdis.yaml` explains every key.
+profile: plain
+access: {open: true}    # no password; `passwordSecret: NAME` in its place adds one
+memory: {limit: 1Gi}
+storage: {class: longhorn-replicated}    # null: the cluster's default class
+environments:
+  stage:
+    storage: {size: 5Gi}
+  prod:
+    storage: {size: 20Gi}
