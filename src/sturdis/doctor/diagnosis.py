@@ -35,6 +35,14 @@ get that note too, so it does not affect the exit status."""
 OTHER_ERRORS = "logs.other"
 """The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
+HIDES_TROUBLE = frozenset(
+    {"activity", "connection", "masters", "queues", "queues.all", "server", "logs.unknown"}
+)
+"""The ids of the gaps behind which jobs may be stuck."""
+
+OTHERWISE = "if that is not the cause:"
+"""The line of `Diagnosis.do` after which the steps for less likely causes follow."""
+
 
 class BackedUpLoss(Struct, frozen=True):
     """What `watch` needs to tell a loss in the backup from those that it has seen itself."""
@@ -55,9 +63,9 @@ class Diagnosis(Struct, frozen=True):
     seen: str
     """The evidence."""
     why: str
-    """The cause, and the consequences."""
+    """The likeliest cause, and the consequences. Further lines have other causes."""
     do: str
-    """What to type next."""
+    """What to type next, the likeliest cure first."""
     node: str = ""
     """HOST:PORT of the affected Redis Cluster master; empty if not specific to one."""
     queue: str = ""
@@ -150,6 +158,18 @@ class Diagnoses(Struct, frozen=True):
     """The queues that were read."""
     other_errors: Sequence[LoggedError] = ()
     """The most frequent errors in the logs that are not about Redis."""
+    facts: Sequence[tuple[str, str]] = ()
+    """What is unusual, whatever its cause: each a place as in `Diagnosis.place`, and a text."""
+    last_completion: float | None = None
+    """Seconds since a job of any queue completed; None if none was seen."""
+
+    @property
+    def jobs_now(self) -> str:
+        """`trouble` if something is wrong now, `ok` if all queues were seen, else `unknown`."""
+        if self.is_wrong_now:
+            return "trouble"
+        is_hidden = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
+        return "unknown" if is_hidden or not self.queues else "ok"
 
     @property
     def is_wrong_now(self) -> bool:

@@ -21,6 +21,7 @@ from sturdis.bullmq.queues import (
     QueueSnapshot,
     of_connection,
 )
+from sturdis.bullmq.schedulers import Scheduler
 from sturdis.commands import Commands
 from sturdis.doctor.history import History
 from sturdis.doctor.twins import Twins
@@ -189,6 +190,10 @@ class QueueSamples(Struct, frozen=True):
     """Failures from the whole events stream, read only if failed jobs may have been removed."""
     published: Published | None = None
     twins: Twins = Twins()
+    largest: tuple[int, str, str] | None = None
+    """The size in bytes, the name and the job of the largest field of a few jobs."""
+    schedulers: Sequence[tuple[Scheduler, str]] = ()
+    """The schedulers that are due next, each with the beginning of its jobs' ids."""
 
     @property
     def queue(self) -> Queue:

@@ -64,6 +64,8 @@ class Job(Struct, frozen=True):
     """A hash of the job's error with ids and numbers masked, for grouping similar errors."""
     drops_failure: bool = False
     """Whether its options remove it as soon as it has failed."""
+    starts: int = 0
+    """How often a worker has fetched it; 0 before BullMQ 5 and in Bull, which do not count that."""
 
     @property
     def has_lock_error(self) -> bool:
@@ -167,6 +169,11 @@ class History(Struct, frozen=True):
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
 
     @property
+    def jobs(self) -> Sequence[Job]:
+        """All sampled jobs."""
+        return (*self.pending, *self.completed, *self.failed)
+
+    @property
     def failures(self) -> list[FailedJob]:
         """The recent failures, the newest first, without jobs that were retried since."""
         names = {event.job: event.name for event in self.of_kind("added")}
@@ -204,6 +211,12 @@ class History(Struct, frozen=True):
     def durations(self) -> list[float]:
         """How long recent jobs ran until they completed."""
         return [run.seconds for run in self.runs]
+
+    @property
+    def completions(self) -> list[float]:
+        """Seconds since each recent job completed."""
+        ages = {job.id: job.finished for job in self.completed if job.finished is not None}
+        return [*(ages | {event.job: event.age for event in self.of_kind("completed")}).values()]
 
     @property
     def last_work(self) -> float | None:

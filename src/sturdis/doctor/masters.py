@@ -113,6 +113,8 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
             {node.target: node.coverage or Coverage() for node in nodes}, unreached
         ),
         queues=[queue for node in nodes for queue in node.queues],
+        facts=[fact for node in nodes for fact in node.facts],
+        last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
     )
 
 

@@ -17,7 +17,7 @@ from sturdis.doctor.judge.held import SAME_TIME_SECONDS
 from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.doctor.judge.misuse import MOVES_ITSELF
 from sturdis.report import Severity
-from sturdis.units import lasting, printable
+from sturdis.units import counted, lasting, printable
 
 FAILING_PERCENT = 50
 """Minimum share of failures among finished jobs for `jobs.failing`."""
@@ -124,6 +124,16 @@ def diagnose(
 
 def _has_recovered(history: History, failure_age: float) -> bool:
     return sum(run.age < failure_age for run in history.runs) >= MIN_COMPLETED_SINCE
+
+
+def completed_since(history: History, age: float) -> str:
+    """Say how many jobs have completed since a fault, so that a user sees whether a cure worked."""
+    jobs = sum(completion < age for completion in history.completions)
+    # Only the newest events and jobs are read, and Bull leaves no trace of a removed one.
+    is_exact = bool(history.events) and history.events[0].age >= age
+    if not jobs:
+        return "no job has completed since" if is_exact else "no later job was seen to complete"
+    return f"{'' if is_exact else 'at least '}{counted(jobs, 'job')} completed since"
 
 
 def failures_of(queue: QueueSamples) -> list[Failure]:

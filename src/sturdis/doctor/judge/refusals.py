@@ -9,12 +9,12 @@ from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Denial, ServerActivity
-from sturdis.doctor.judge.advice import as_history
+from sturdis.doctor.judge.advice import as_history, in_code
 from sturdis.doctor.judge.workers import NO_WORKER
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.precautions import RESTORE_FIRST
 from sturdis.report import Severity
-from sturdis.units import joined, lasting
+from sturdis.units import joined, lasting, printable
 from sturdis.verify.checks.server_errors import CAUSES, FAILED_SNAPSHOT, REFUSALS, judge_pause
 from sturdis.verify.checks.settings import WHERE_MANAGED, hidden_settings
 
@@ -36,6 +36,12 @@ BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread
 TOO_MANY_CLIENTS = "max number of clients reached"
 """The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
 
+HAVE_RULES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
+"""Errors beside `REFUSALS` that this module or `scripts.failing` explains."""
+
+ERROR_COUNTERS = ("failed_calls", "rejected_calls")
+
+NO_CLUSTER_CLIENT = "A client that keeps getting MOVED does not know that this is a Redis Cluster."
 
 STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
 
@@ -122,6 +128,42 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
             yield word, diagnosis
 
 
+def rising_counts(activity: ServerActivity) -> dict[str, str]:
+    """Describe each error count that rose while doctor itself sent nothing but INFO."""
+    load, rates = activity.load, {}
+    for name in load.after if load else ():
+        word = name.removeprefix("errorstat_")
+        if load and word != name:
+            count = replies.errors(load.after, word) - replies.errors(load.before, word)
+            if count >= REPEATED:
+                rates[word] = f"{count} {printable(word)} errors within {load.seconds:.1f} s"
+    return rates
+
+
+def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
+    load, rates = activity.load, rising_counts(activity)
+    others = [rate for word, rate in rates.items() if word not in (*REFUSALS, *HAVE_RULES)]
+    if load is None or not others:
+        return
+    before, after = (
+        sum(replies.calls(info, *BULLMQ_COMMANDS, counter=counter) for counter in ERROR_COUNTERS)
+        for info in (load.before, load.after)
+    )
+    if after - before >= REPEATED:
+        yield Diagnosis(
+            "errors.rising",
+            Severity.SERIOUS,
+            "the server answers the commands of queues with errors",
+            "; ".join(others),
+            "Each is a job that was not added, fetched or completed, unless the client retries it."
+            + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
+            in_code("connect with a cluster client, such as Redis.Cluster of ioredis")
+            if "MOVED" in rates
+            else f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the clients' errors",
+        )
+
+
 def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each kind of error that occurred between the samples."""
     yield from (diagnosis for _word, diagnosis in _rising(activity, commands))
@@ -145,7 +187,7 @@ def with_error_rates(
             merged.append(rising)
         else:
             merged[index] = replace(merged[index], seen=f"{merged[index].seen}; {rising.seen}")
-    return [*merged, *_missing_scripts(activity, commands)]
+    return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
 
 
 def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:

@@ -52,7 +52,7 @@ OPTIONS = 40
 
 FIELDS = (
     "name", "timestamp", "processedOn", "finishedOn", "failedReason", "opts",
-    "atm", "attemptsMade", "stc", "stalledCounter", "pb",
+    "atm", "attemptsMade", "stc", "stalledCounter", "pb", "ats",
 )  # fmt: skip
 """Fields of a job. BullMQ 5 shortened the names of the two counters."""
 
@@ -284,6 +284,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         options=_shared(_option_names(fields["opts"])),
         worker=shortened(text(fields["pb"])),
         signature=_shared(signature_id(error)) if error else "",
+        starts=count(fields["ats"]),
         drops_failure=_removes_at_once(options.remove_on_fail),
     )
 

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from itertools import chain, islice, takewhile
+from string import digits
 
 from msgspec.structs import replace
 
@@ -22,12 +23,12 @@ from sturdis.doctor.observe import history as observe_history
 from sturdis.errors import AccessError, TargetError
 from sturdis.jobs import failed, reader
 from sturdis.jobs.follow import Subscription, may_subscribe
-from sturdis.redis import queues
+from sturdis.redis import queues, schedulers
 from sturdis.redis.client import LINK_SECONDS, Link, RefusedError, ask
-from sturdis.replies import strings, text
+from sturdis.replies import count, strings, text
 
 FAILURE_SECONDS, TWIN_SECONDS = 3.0, 1.0
-"""Time limits, over all queues, for reading failures and for finding duplicates."""
+"""Time limits, over all queues, for reading failures, and for each of the other tasks."""
 
 ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
 """Budget of failed jobs to read, divided among the queues, and the minimum per queue."""
@@ -35,7 +36,9 @@ ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
 ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
 """Budget of jobs per state to compare for duplicates, and its bounds per queue."""
 
-MAX_SUBSCRIPTIONS = 20
+MAX_SUBSCRIPTIONS = SCHEDULERS = 20
+
+GROWING_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
 
 PUBLISHED_STALL = "job stalled more than maxStalledCount"
 """The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
@@ -105,7 +108,29 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
         with suppress(RefusedError), queues.selected(link, sample.queue.db):
             adds = _adds(link, sample.queue, limit, end)
             by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
+    end = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, [*by_queue.values()]):
+        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+            by_queue[sample.queue] = with_vitals(link, sample)
     return tuple(by_queue.values())
+
+
+def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
+    """Add the largest field of the first job in each state, and the next schedulers."""
+    history, queue = sample.history, sample.queue
+    if history is None:
+        return sample
+    states = (history.active, history.waiting, history.delayed, history.completed, history.failed)
+    fields = [(field, job.id) for state in states for job in state[:1] for field in GROWING_FIELDS]
+    sizes = ask(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
+    measured = ((count(size), *field) for size, field in zip(sizes, fields, strict=True))
+    sample = replace(sample, largest=max(measured, default=None))
+    if not any(job.is_scheduled for job in history.pending):
+        return sample
+    (members,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, SCHEDULERS - 1)])
+    pairs = schedulers.read(link, queue, strings(members))
+    prefixes = [(scheduler, text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
+    return replace(sample, schedulers=prefixes)
 
 
 def _kept(sample: QueueSamples) -> int:
