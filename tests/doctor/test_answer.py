@@ -1,7 +1,8 @@
-"""What is wrong now ends the output, and accepted findings set no status."""
+"""The answer says first whether jobs run, and accepted findings set no status."""
 
 import json
 import os
+import random
 import time
 from xml.etree import ElementTree as ET
 
@@ -9,10 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis import ignore
+from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.cli.doctor import diagnoses
 from sturdis.cli.shared import junit
+from sturdis.cli.shared.output import Output
 from sturdis.doctor import run
+from sturdis.doctor.catalog import CATALOG
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, accept, ranked
 from sturdis.doctor.facts import QueueSamples, Standstill
 from sturdis.doctor.history import Event, History
@@ -24,9 +28,9 @@ from sturdis.spec import file as specfile
 from sturdis.verify import checks
 from sturdis.verify.masters import merge_reports
 from tests.support import healthy_facts as healthy
-from tests.support.examining import OF_THE_MACHINE
+from tests.support.examining import OF_THE_MACHINE, require_short_answer
 from tests.support.faults import url_of
-from tests.support.live_facts import IDLE, sight
+from tests.support.live_facts import CALM, IDLE, WORKER, queue, sight
 from tests.support.running import sturdis
 from tests.support.servers import start_server
 
@@ -61,34 +65,49 @@ def test_pause_is_dated_from_its_event():
 
 
 @pytest.mark.pure
-def test_risks_are_shortened_only_beside_current_problems():
-    both = paused(DAY)
-    brief = diagnoses.text(both, verbose=False)
-    assert "serious[memory.maxmemory]: what\n\ncritical[queue.paused]" in brief
-    assert "since 2026-09-20 14:13 UTC" in " ".join(brief.split())
-    assert "the evidence" not in brief
-    assert "If yours are stuck" not in brief
-    assert "the evidence" in diagnoses.text(both, verbose=True)
-    alone = diagnoses.text(replace(both, found=both.found[1:]), verbose=False)
-    assert alone.index("the evidence") < alone.index("Nothing that was seen explains stuck jobs")
-    assert "--logs FILE" in alone
-
-
-@pytest.mark.pure
-def test_a_leftover_hash_may_explain_jobs_that_never_appear():
-    both = paused(DAY)
-    leak = replace(both.found[1], id="keys.leaked", severity=Severity.MINOR, kind="leak.remnant")
-    shown = diagnoses.text(replace(both, found=[leak]), verbose=False)
-    assert "unless you add jobs with an id" in " ".join(shown.split())
-
-
-@pytest.mark.pure
-def test_notes_follow_the_standing_risks_unless_something_is_wrong_now():
+def test_the_answer_comes_first_and_settings_take_a_line():
     both = replace(paused(DAY), notes=("a hint",))
-    urgent = diagnoses.text(both, verbose=False)
-    assert urgent.index("note: a hint") < urgent.index("critical[queue.paused]")
-    calm = diagnoses.text(replace(both, found=both.found[1:]), verbose=False)
-    assert calm.index("the evidence") < calm.index("note: a hint") < calm.index("Nothing that")
+    brief = diagnoses.text(both, verbose=False)
+    assert brief.startswith("1 of 1 queue is in trouble\n\ncritical[queue.paused]")
+    assert "since 2026-09-20 14:13 UTC" in " ".join(brief.split())
+    assert "\n1 setting can lose jobs: sturdis verify" in brief
+    verbose = diagnoses.text(both, verbose=True)
+    for detail in ("the evidence", "a hint"):
+        assert (detail in brief, detail in verbose) == (False, True)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("seed", range(40))
+def test_any_result_is_short_and_hides_no_present_trouble(seed):
+    chance = random.Random(seed)  # noqa: S311
+    queues = [Queue("bull", f"q{number}") for number in range(chance.randint(1, 9))]
+    problems = []
+    for name in chance.sample(sorted(CATALOG), chance.randrange(12)):
+        finding = problem(name, chance.choice([*Severity]), is_over=seed % 4 == 0)
+        problems.append(finding.about(chance.choice(queues)) if chance.random() < 0.7 else finding)
+    texts = [f"word {number} " * chance.randint(1, 30) for number in range(chance.randrange(9))]
+    facts = [(str(chance.choice(queues)), text[:60]) for text in texts]
+    result = Diagnoses("x", ranked(problems), (), texts, coverage=Coverage(), queues=queues)
+    require_short_answer(replace(result, facts=facts))
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("seen", "jobs_now", "status"),
+    [
+        ({"queues": queue(CALM), "clients": [WORKER]}, "ok", 0),
+        ({"queues": queue(CALM), "clients": Unseen("refused")}, "ok", 0),
+        ({"queues": queue(IDLE), "clients": []}, "trouble", 1),
+        ({"queues": queue(CALM), "skipped": "there may be more queues"}, "unknown", 3),
+        ({"queues": Unseen("SCAN is refused")}, "unknown", 3),
+        ({"queues": ()}, "unknown", 3),
+    ],
+)
+def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, capsys):
+    result = run.judge_server(Spec(), sight(**seen))
+    result = replace(result, found=[*result.found, problem("memory.maxmemory", SERIOUS)])
+    assert diagnoses.show(Output(json=True), result, verbose=False, now=True) == status
+    assert (json.loads(capsys.readouterr().out)["jobs_now"], result.exit_status) == (jobs_now, 1)
 
 
 @pytest.mark.pure

@@ -1,5 +1,7 @@
 """Connections, releases and load: what fits a cause, and what only looks like it."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -145,7 +147,7 @@ def test_a_defect_is_named_if_release_and_symptom_fit(kind, release, history, re
 
 def test_bull_defect_is_not_blamed_without_a_known_release():
     found = with_problem(Kind.SCHEDULER_STRAY, "", has_settings=False)
-    assert ("3.18.1" in found.why, "fix in 3.18.1" in found.do) == (False, True)
+    assert not re.search(r"defect|upgrade|\d\.\d+\.\d", found.why + found.do)
 
 
 @pytest.mark.parametrize("defect", releases.OF_BULLMQ, ids=lambda one: one.reference)

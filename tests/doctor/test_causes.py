@@ -91,7 +91,7 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
     app.do("add", server)
     wait_until(lambda: all(int(one["idle"]) > 12 for one in readers(server, "proxied")), "silence")
     found = about_workers(server)["proxied"]
-    assert "Possible causes: a NAT" in found.why
+    assert "Likeliest cause: a NAT" in found.why
     assert "socketTimeout" in found.do
     assert found.since is not None
     app.do("notice-drops")

@@ -134,7 +134,7 @@ def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
         history=History(events, checked=8),
     )
     told = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
-    assert (told.id, told.why.startswith("Possible causes: its")) == ("workers.none", True)
+    assert (told.id, told.why.startswith("Likeliest cause: its")) == ("workers.none", True)
     restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
     assert (ids(restarted), len(notes(restarted))) == ([], 1)
 

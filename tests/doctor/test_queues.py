@@ -74,7 +74,7 @@ def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
     before = replace(CALM, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True)
     after = replace(before, counts={"waiting": 630, "active": 4}, counter=1040, next_jobs=("8",))
     told = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
-    assert "Possible causes: the queue's rate limit is reached; the workers" in told.why
+    assert "rate limit is reached.\nOther causes: the workers" in told.why
 
 
 def slowed_down(history):
@@ -380,7 +380,7 @@ def test_a_worker_that_was_restarted_at_once_may_have_crashed():
     history = History([Event(80, "active", "1"), Event(10, "stalled", "1")])
     history = replace(history, waiting=[Job("1", started=80, stalls=2)])
     told = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
-    assert "workers crash" in told.why
+    assert told.why.startswith("Likeliest cause: the worker was killed")
 
 
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():

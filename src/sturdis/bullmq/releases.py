@@ -1,4 +1,4 @@
-"""Known defects of the releases of BullMQ and Bull that strand, lose or double jobs."""
+"""Known defects of the releases of BullMQ that strand, lose or double jobs."""
 
 import re
 from collections.abc import Sequence
@@ -16,11 +16,9 @@ class Symptom(Enum):
 
     STOPPED = "workers stop for good after they have lost the server"
     NOT_RESUMED = "workers are connected, and neither read nor check for stalled jobs"
-    IDLE = "workers run, and fetch nothing"
-    IDLE_IN_CLUSTER = "the same in a Redis Cluster"
+    IDLE_IN_CLUSTER = "workers run, and fetch nothing from a Redis Cluster"
     OVERDUE = "delayed jobs are overdue beside idle workers"
     BEHIND_LONG_JOB = "jobs wait while a long one is active"
-    STALLS = "active jobs lose their lock"
     EXTRA_RUN = "a scheduler has a delayed job too many"
     DEAD_SCHEDULER = "a scheduler has no next job"
     UNLISTED_NEXT_JOB = "a scheduler's unfinished job is in no state"
@@ -31,7 +29,7 @@ class Symptom(Enum):
 
 
 class Defect(Struct, frozen=True):
-    """A defect of some releases of the Node BullMQ, or of Bull."""
+    """A defect of some releases of BullMQ for Node."""
 
     first: Version
     """First release that is known to have it."""
@@ -82,18 +80,12 @@ HEALS_DEDUPLICATION = (6, 3, 7)
 OF_BULLMQ = _table(
     (Symptom.NOT_RESUMED, (5, 40, 1), (5, 73, 5), "bullmq#3971",
      "worker.resume() does nothing soon after worker.pause(true)"),
-    (Symptom.IDLE, (1, 0, 0), (1, 50, 7), "BullMQ 1.50.7",
-     "workers may not resume after a reconnect"),
     (Symptom.IDLE_IN_CLUSTER, (5, 66, 3), (5, 77, 5), "bullmq#4151",
      "the reading connection to a Redis Cluster may hang after a disconnect"),
     (Symptom.OVERDUE, (5, 4, 1), (5, 7, 1), "bullmq#2466",
      "on Redis before 7.0.8, a worker that waits for a delayed job may block for ever"),
     (Symptom.BEHIND_LONG_JOB, (4, 14, 0), (5, 53, 3), "bullmq#3289",
      "a worker that has met its rate limit fetches nothing until its active jobs have ended"),
-    (Symptom.STALLS, (3, 10, 0), (4, 12, 8), "bullmq#2259",
-     "a worker that is closing no longer renews its locks"),
-    (Symptom.STALLS, (5, 40, 1), (5, 56, 7), "bullmq#3349",
-     "a worker that is paused or closed may leave fetched jobs active"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 1), "BullMQ 5.34.1",
      "a scheduler's job that is retried adds a second next job"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 6), "bullmq#2991",
@@ -117,22 +109,6 @@ OF_BULLMQ = _table(
     (Symptom.DEDUPLICATED, (5, 17, 0), HEALS_DEDUPLICATION, "BullMQ 6.3.7",
      "a deduplication key whose job was lost stays for ever"),
 )  # fmt: skip
-
-OF_BULL = _table(
-    (Symptom.IDLE, (3, 0, 0), (4, 0, 0), "bull#1873",
-     "with the default options of ioredis, workers may not resume after a reconnect"),
-    (Symptom.OVERDUE, (3, 0, 0), (3, 22, 3), "bull#2015",
-     "after one error, a worker no longer promotes delayed jobs"),
-    (Symptom.STALLS, (3, 0, 0), (3, 22, 12), "bull#1600",
-     "a job that has finished stays a candidate for stalling"),
-    (Symptom.EXTRA_RUN, (3, 0, 0), (3, 4, 4), "bull#1003",
-     "repeatables with `every` are duplicated"),
-    (Symptom.EXTRA_RUN, (3, 0, 0), (3, 18, 1), "Bull 3.18.1",
-     "removeRepeatableByKey() leaves the next job"),
-)  # fmt: skip
-
-RECORDED_FROM = (5, 21, 0)
-"""From this release each Queue records its version. No release of Bull does."""
 
 
 def version_of(release: str) -> Version | None:
@@ -158,12 +134,6 @@ def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
 def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
     """Return the defects of a release of BullMQ that have a symptom."""
     return tuple(defect for defect in _of(release, OF_BULLMQ) if defect.symptom is symptom)
-
-
-def unrecorded(symptom: Symptom, *, of_bull: bool) -> tuple[Defect, ...]:
-    """Return the defects with this symptom in releases that do not record their version."""
-    older = OF_BULL if of_bull else (defect for defect in OF_BULLMQ if defect.first < RECORDED_FROM)
-    return tuple(defect for defect in older if defect.symptom is symptom)
 
 
 def heals_deduplication(release: str) -> bool:

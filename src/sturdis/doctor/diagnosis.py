@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from sturdis import errors
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue
+from sturdis.commands import PLAIN, Commands
 from sturdis.doctor.catalog import CATALOG, Trait, ids_with
 from sturdis.facts import Unseen
 from sturdis.ignore import Rules
+from sturdis.precautions import MAY_EMPTY
 from sturdis.report import Finding, Severity
 from sturdis.units import printable
 
@@ -102,6 +104,13 @@ class Diagnosis(Struct, frozen=True):
             return self.id not in RISKS
         return self.severity is Severity.CRITICAL
 
+    def in_brief(self) -> "Diagnosis":
+        """Return a copy with only the likeliest cause, and its cure."""
+        cure = self.do.partition(f"\n{OTHERWISE}\n")[0]
+        if MAY_EMPTY in cure:  # the restore follows the last risky step
+            cure = self.do
+        return replace(self, why=self.why.partition("\n")[0], do=cure)
+
     @property
     def place(self) -> str:
         """The queue's display name, with prefix and database; empty if there is no queue."""
@@ -160,6 +169,7 @@ class Diagnoses(Struct, frozen=True):
     """The most frequent errors in the logs that are not about Redis."""
     facts: Sequence[tuple[str, str]] = ()
     """What is unusual, whatever its cause: each a place as in `Diagnosis.place`, and a text."""
+    commands: Commands = PLAIN
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
 

@@ -7,7 +7,8 @@ import pytest
 import redis
 
 from sturdis import providers, servers
-from sturdis.doctor.logs import clients, confirm, evidence, findings, kinds, timeline
+from sturdis.doctor import clients
+from sturdis.doctor.logs import confirm, evidence, findings, kinds, timeline
 from sturdis.doctor.logs.scan import scan
 from sturdis.verify.checks.server_errors import REFUSALS
 from tests.documents import ROOT
@@ -101,6 +102,8 @@ def test_causes_name_only_declared_facts_and_options():
     facts = {name for cause in causes for name in (*cause.shown_by, *cause.ruled_out_by)}
     assert facts - {f"logs.{name}" for name in table} == evidence.FACTS.keys()
     used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
+    rules = "".join(path.read_text() for path in (ROOT / "src/sturdis/doctor/judge").glob("*.py"))
+    used |= set(re.findall(r"""\.change\(["'](\w+)""", rules))
     assert used == clients.options().keys()
     for option in clients.options().values():
         assert {*option.code, *option.environment} <= {*clients.FALLBACKS, "node", "any"}
@@ -115,4 +118,6 @@ def test_other_clients_get_no_options_of_ioredis(client):
     only_with_ioredis = {"retries_option", "bull_client", "no_ioredis"}
     for kind in kinds.load().values():
         if kind.id not in only_with_ioredis:
-            assert not of_ioredis.search(clients.advice([*kind.causes, kind], client)), kind.id
+            assert not of_ioredis.search(clients.Library(client).advice([*kind.causes, kind])), (
+                kind.id
+            )

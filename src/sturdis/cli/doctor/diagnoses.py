@@ -1,33 +1,55 @@
-"""Prints the result of `doctor`: past errors and standing risks first, current problems last."""
+"""Prints the result of `doctor`: whether jobs run, an account of each trouble, and the rest."""
 
+import dataclasses
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import asdict
 
-from sturdis.bullmq.problems import Kind
+from sturdis import errors
 from sturdis.cli.shared import findings
 from sturdis.cli.shared.findings import Entry
 from sturdis.cli.shared.ignore import Subject
 from sturdis.cli.shared.output import Output
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import OTHER_ERRORS, Diagnoses, Diagnosis, ids_of
 from sturdis.doctor.judge.expected import split_hint
 from sturdis.facts import Unseen
 from sturdis.ignore import UNSEEN, unseen_ids
-from sturdis.units import listed
+from sturdis.units import counted, lasting, listed
+from sturdis.verify.checks import CHECKS
 
 QUEUES_SHOWN = 5
 """If more queues than this share a problem, only the first is described in full."""
 
 MAX_QUEUES_IN_HEADLINE = 2
 
+NO_SERVER = "whether jobs run is unknown without a server"
 
-def show(output: Output, result: Diagnoses, *, verbose: bool) -> None:
-    """Print a result as JSON or as text."""
+FACTS_SHOWN = 8
+
+ACCOUNTS = 5
+"""Maximum number of accounts without --verbose. Further troubles get a line each."""
+
+EVIDENCE_LINES = 4
+"""Lines of a finding's evidence without --verbose, before they are wrapped."""
+
+HEALTHY_LINES, INCIDENT_LINES, CAUSE_LINE = 8, 20, 8
+"""Without --verbose, what is not wrong now fills the answer only up to these many lines, and the
+first cause begins no later than in that line."""
+
+SETTINGS = ids_with(Trait.SETTING) & ids_with(Trait.RISK) & {check.id for check in CHECKS}
+"""The settings that can lose jobs, which `verify` explains."""
+
+
+def show(output: Output, result: Diagnoses, *, verbose: bool, now: bool = False) -> int:
+    """Print a result as JSON or as text; return the exit status, with `now` that of `jobs_now`."""
     if output.json:
         output.value(values(result))
     else:
         output.text(text(result, verbose=verbose))
+    statuses = {"ok": errors.OK, "trouble": errors.CHECK_FAILED, "unknown": errors.UNDETERMINED}
+    return statuses[result.jobs_now] if now else result.exit_status
 
 
 def subjects(result: Diagnoses) -> Iterator[Subject]:
@@ -44,12 +66,14 @@ def values(result: Diagnoses) -> dict[str, object]:
     return {
         "target": result.target,
         "verdict": result.verdict,
+        "jobs_now": result.jobs_now,
         "findings": [finding_values(diagnosis) for diagnosis in result.found],
         "unseen": [missing.reason for missing in result.unseen],
         "unseen_ids": _unseen_ids(result.unseen),
         "accepted": [finding_values(diagnosis) for diagnosis in result.accepted],
         "accepted_unseen": [missing.reason for missing in result.accepted_unseen],
         "other_errors": [asdict(error) for error in result.other_errors],
+        "facts": [{"place": place or None, "fact": fact} for place, fact in result.facts],
         "notes": list(result.notes),
         "next": [] if result.is_wrong_now else list(result.next_steps),
         "coverage": None if result.coverage is None else result.coverage.values(),
@@ -78,69 +102,123 @@ def finding_values(diagnosis: Diagnosis) -> dict[str, object]:
 
 def text(result: Diagnoses, *, verbose: bool) -> str:
     """Return a result as text. It stays short however many queues have a problem."""
-    is_brief = result.is_wrong_now and not verbose
-    risks = [diagnosis for diagnosis in result.found if is_brief and not diagnosis.is_wrong_now]
-    in_full = [diagnosis for diagnosis in result.found if not is_brief or diagnosis.is_wrong_now]
-    notes = [f"note: {note}" for note in result.notes]
-    # If nothing is wrong now, a note may be the answer, so standing risks must not bury it.
-    ends_with_notes = bool(notes and in_full) and not result.is_wrong_now
-    log_errors = [
-        gap for gap in result.unseen if OTHER_ERRORS in gap.ids and not result.is_wrong_now
-    ]
-    aside: list[Entry | str] = [
-        *(
-            Entry("pass", diagnosis.check, diagnosis.promise, diagnosis.seen)
-            for diagnosis in result.passed
-            if verbose
-        ),
-        *(_accepted(result) if verbose else ()),
-        *(() if ends_with_notes else notes),
-        *(_unseen(missing) for missing in result.unseen if missing not in log_errors),
-        *(_line(group[0].severity.value, group) for group in reversed(_grouped(risks))),
-    ]
-    problems = [entry for group in _grouped(in_full) for entry in _entries(group)]
-    summary = _summary(
-        result, hides=not verbose and bool(result.passed or risks or result.accepted)
-    )
-    report = findings.report(
-        result.target, summary, aside, [*reversed(problems), *map(_log_errors, log_errors)]
-    )
-    if ends_with_notes:
-        report += f"\n\n{findings.remarks(notes)}"
-    if result.is_wrong_now or not result.next_steps:
-        return report
-    return f"{report}\n\n{findings.steps(_no_cause(result), result.next_steps)}"
+    answer = findings.remarks([_answer(result)])
+    return "\n\n".join(filter(None, (answer, *(_in_full if verbose else _in_brief)(result))))
+
+
+def _answer(result: Diagnoses) -> str:
+    """Return whether jobs run now."""
+    present = [diagnosis for diagnosis in result.found if diagnosis.is_wrong_now]
+    queues = counted(len(result.queues), "queue")
+    if present and all(diagnosis.queue for diagnosis in present):
+        troubled = len(_places(present))
+        return f"{troubled:,} of {queues} {'is' if troubled == 1 else 'are'} in trouble"
+    if result.coverage is None:  # only a log or a folder
+        return f"{result.target} shows trouble" if present else f"{NO_SERVER}; {result.counts}"
+    if present:
+        return "jobs are in trouble"
+    if result.jobs_now == "unknown":
+        is_empty = result.coverage.is_complete and not result.queues
+        reason = "this server has no queue" if is_empty else "not everything was visible"
+        return f"whether jobs run is unknown: {reason}"
+    age = result.last_completion
+    pulse = f"the last job completed {lasting(age)} ago" if age else "no job was seen to complete"
+    is_accepted = any(diagnosis.is_wrong_now for diagnosis in result.accepted)
+    return f"no trouble in {queues}{', apart from what you accept' * is_accepted}: {pulse}"
+
+
+def _in_full(result: Diagnoses) -> Iterator[str]:
+    for group in _grouped(result.found):
+        yield from map(findings.entry, _entries(group))
+    passed = (Entry("pass", check.check, check.promise, check.seen) for check in result.passed)
+    facts = [*_facts(result)]
+    if len(facts) > FACTS_SHOWN:
+        facts[FACTS_SHOWN:] = [f"{len(facts) - FACTS_SHOWN:,} more facts are in --json"]
+    aside = (*facts, *_notes(result), *_gaps(result), *_accepted(result))
+    yield "\n".join(map(findings.entry, (*aside, *passed)))
+    if result.next_steps and not result.is_wrong_now:
+        yield findings.steps("If jobs are stuck nevertheless:", result.next_steps)
+    yield _summary(result, result.counts)
+
+
+def _in_brief(result: Diagnoses) -> Iterator[str]:
+    """Yield all that is wrong now, and as much of the rest as fits."""
+    present = [diagnosis for diagnosis in result.found if diagnosis.is_wrong_now]
+    if result.coverage is None:  # the risks of a log or a folder are what was asked for
+        present = present or [*result.found]
+    accounts, told = _accounts(result, present)
+    lines = [findings.entry(gap) for gap in _gaps(result) if result.jobs_now == "unknown"]
+    risks = [diagnosis for diagnosis in result.found if diagnosis not in present]
+    if settings := {risk.id for risk in risks} & SETTINGS:
+        verify = result.commands.sturdis("verify")
+        lines.append(findings.entry(f"{counted(len(settings), 'setting')} can lose jobs: {verify}"))
+    others = _grouped(risk for risk in risks if risk.id not in SETTINGS)
+    optional: list[Entry | str] = [_line(group[0].severity.value, group) for group in others]
+    optional += _facts(result, told)
+    optional += _gaps(result) if result.jobs_now != "unknown" else ()
+    optional += () if present else _notes(result)
+    last = _summary(result, f"{result.counts}; --verbose shows all")
+    used = "\n\n".join(("answer", *accounts, "\n".join((*lines, last)))).count("\n") + 1
+    room = (INCIDENT_LINES if present else HEALTHY_LINES) - used
+    for printed in map(findings.entry, optional):
+        if (height := printed.count("\n") + 1) <= room:
+            lines.append(printed)
+            room -= height
+    yield from accounts
+    yield "\n".join((*lines, last))
+
+
+def _accounts(result: Diagnoses, present: Sequence[Diagnosis]) -> tuple[list[str], set[str]]:
+    """Return an account for each queue and for the server, and the places that they cover.
+
+    Only the worst finding of each is explained. The others follow it in a line each.
+    """
+    accounts: list[str] = []
+    positions: dict[str, int] = {}
+    for group in _grouped(diagnosis.in_brief() for diagnosis in present):
+        subjects = _places(group) or [group[0].id if group[0].losses else ""]
+        if len(accounts) >= ACCOUNTS or all(subject in positions for subject in subjects):
+            line = findings.entry(_line(group[0].severity.value, group))
+            accounts[positions.get(subjects[0], -1)] += f"\n{line}"
+            continue
+        positions |= dict.fromkeys(subjects, len(accounts))
+        facts = [fact for place, fact in result.facts if place == subjects[0] and place]
+        entries = (_with_facts(entry, facts) for entry in _entries(group))
+        accounts.append("\n\n".join(findings.entry(entry, CAUSE_LINE - 2) for entry in entries))
+    return accounts, set(positions)
+
+
+def _with_facts(entry: Entry, facts: Sequence[str]) -> Entry:
+    evidence = entry.seen.split("\n")[:EVIDENCE_LINES]
+    return dataclasses.replace(entry, seen="\n".join((*evidence, *facts[:EVIDENCE_LINES])))
+
+
+def _facts(result: Diagnoses, told: Collection[str] = ()) -> Iterator[str]:
+    for place, fact in result.facts:
+        if place not in told:
+            yield f"seen: {place}: {fact}" if place else f"seen: {fact}"
+
+
+def _notes(result: Diagnoses) -> Iterator[str]:
+    return (f"note: {note}" for note in result.notes)
+
+
+def _gaps(result: Diagnoses) -> Iterator[Entry | str]:
+    return map(_unseen, result.unseen)
 
 
 def _unseen(missing: Unseen) -> Entry | str:
     if OTHER_ERRORS in missing.ids:
-        return _log_errors(missing)
+        heading, _break, signatures = missing.reason.partition("\n")
+        return Entry("unknown", UNSEEN + OTHER_ERRORS, heading, signatures)
     return f"unseen: {missing.reason} [{', '.join(_unseen_ids([missing]))}]"
 
 
-def _log_errors(missing: Unseen) -> Entry:
-    heading, _break, errors = missing.reason.partition("\n")
-    return Entry("unknown", UNSEEN + OTHER_ERRORS, heading, errors)
-
-
-def _summary(result: Diagnoses, *, hides: bool) -> str:
-    passed = f"{len(result.passed)} checks passed, " if result.passed else ""
-    summary = f"{passed}{result.counts}{'    (--verbose shows all)' if hides else ''}"
+def _summary(result: Diagnoses, counts: str) -> str:
     if result.coverage is not None and result.coverage.nodes > 1:
         masters = f"{result.coverage.nodes_searched} of {result.coverage.nodes} masters"
-        summary += f"\nRedis Cluster: {masters} were examined"
-    return summary
-
-
-def _no_cause(result: Diagnoses) -> str:
-    if any(diagnosis.is_wrong_now for diagnosis in result.accepted):
-        return "Apart from accepted findings, nothing was seen that stops jobs. If yours are stuck:"
-    unless = ", unless a note above does" if result.notes else ""
-    if any(diagnosis.kind == Kind.REMNANT.value for diagnosis in result.found):
-        unless = ", unless you add jobs with an id that keys.leaked names"
-    if any(OTHER_ERRORS in missing.ids for missing in result.unseen):
-        unless = ", unless the errors above do"
-    return f"Nothing that was seen explains stuck jobs{unless}. If yours are stuck:"
+        counts = f"Redis Cluster, {masters} were examined; {counts}"
+    return findings.remarks([f"{result.target}: {counts}"])
 
 
 def _unseen_ids(unseen: Iterable[Unseen]) -> list[str]:

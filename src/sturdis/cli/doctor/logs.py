@@ -8,8 +8,7 @@ from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis.cli.shared.expect import warn_of_misspelled
-from sturdis.cli.shared.ignore import warn_of_unused, with_spec
+from sturdis.cli.shared.ignore import with_spec
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.errors import UsageError
@@ -17,13 +16,14 @@ from sturdis.invocation import sturdis
 from sturdis.units import listed, printable
 
 if TYPE_CHECKING:
+    from sturdis.doctor.diagnosis import Diagnoses
     from sturdis.spec import Spec
     from sturdis.target import ClusterRequest, TargetRequest
 
 STANDARD_INPUT = "-"
 
 
-def examine(
+def diagnose(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -31,11 +31,9 @@ def examine(
     store: str | None,
     ignore: Sequence[str],
     *,
-    verbose: bool,
     expect: Sequence[str] = (),
-) -> int:
-    """Print the problems in a log and of the server, if there is one; return the exit status."""
-    from sturdis.cli.doctor import diagnoses
+) -> "Diagnoses":
+    """Return the problems in a log, and those of the server if there is one."""
     from sturdis.doctor.logs import run
     from sturdis.target import TargetRequest
 
@@ -53,13 +51,9 @@ def examine(
         output.aside("paste the log, then press Enter and Ctrl-D")
         doing = ""
     with shown_meanwhile(doing):
-        result = run.examine(
+        return run.examine(
             _each_opened(paths), title, request, spec, store=store, ignore=rules, expect=expect
         )
-    warn_of_unused(output, ignore, diagnoses.subjects(result))
-    warn_of_misspelled(output, expect, result)
-    diagnoses.show(output, result, verbose=verbose)
-    return result.exit_status
 
 
 def refuse_file_as_target(target: str | None) -> None:

@@ -34,6 +34,7 @@ from sturdis.errors import OK, UsageError
 from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
+    from sturdis.doctor.diagnosis import Diagnoses
     from sturdis.doctor.judge.nodes import NodeOffPlan
     from sturdis.doctor.run import MovedPod
     from sturdis.spec import Spec
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 @key_option
 @ignore_option
 @expect_option
+@click.option("--now", is_flag=True, help="Let only present trouble set the exit status.")
 @click.option("--html", metavar="FILE", help="Also write the result as a page, for a ticket.")
 @click.option(
     "--append-only",
@@ -111,11 +113,12 @@ def command(
     logs: tuple[str, ...] = (),
     html: str | None = None,
     expect: tuple[str, ...] = (),
+    now: bool = False,
 ) -> int:
     """Explain why jobs are stuck, and what to type next.
 
-    It samples the server and its queues twice, 2 s apart, and shows each problem with its evidence,
-    the most urgent last. It only reads, unless you give an option that changes data.
+    It samples the server and its queues twice, 2 s apart, and says whether jobs run. Each trouble
+    follows with its evidence. It only reads, unless you give an option that changes data.
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
@@ -135,7 +138,13 @@ def command(
     if append_only or heal or free_memory:
         return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
     examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
-    return examine(ignore, stated(expect, spec), logs=logs, html=html, verbose=verbose)
+    expect = stated(expect, spec)
+    result = examine(ignore, expect, logs=logs, html=html)
+    from sturdis.cli.doctor import diagnoses
+
+    warn_of_unused(output, ignore, diagnoses.subjects(result))
+    warn_of_misspelled(output, expect, result)
+    return diagnoses.show(output, result, verbose=verbose, now=now)
 
 
 def _mend(
@@ -164,13 +173,9 @@ def _examine(
     *,
     logs: tuple[str, ...],
     html: str | None,
-    verbose: bool,
-) -> int:
+) -> "Diagnoses":
     if logs:
-        return doctor_logs.examine(
-            output, request, spec, logs, archive, ignore, verbose=verbose, expect=expect
-        )
-    from sturdis.cli.doctor import diagnoses
+        return doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
     from sturdis.doctor import run
     from sturdis.local import files
 
@@ -185,13 +190,10 @@ def _examine(
             from sturdis.watch.page import snapshot
 
             result, page = snapshot.examined(examine, None if data else request, spec, archive)
-    warn_of_unused(output, ignore, diagnoses.subjects(result))
-    warn_of_misspelled(output, expect, result)
-    diagnoses.show(output, result, verbose=verbose)
     if html is not None:
         files.write_whole(html, page)
         output.aside(f"wrote {html}")
-    return result.exit_status
+    return result
 
 
 @dataclass(frozen=True)

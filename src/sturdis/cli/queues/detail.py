@@ -1,23 +1,40 @@
 """How `sturdis queues show` prints a queue."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from msgspec import to_builtins
+from msgspec.structs import asdict
 
 from sturdis.bullmq.failures import FailureGroup, left_out, not_read
 from sturdis.commands import PLAIN, Commands
+from sturdis.doctor.facts import QueueSample, QueueSamples
+from sturdis.doctor.judge.vitals import of_queue
+from sturdis.doctor.observe import history as observe_history
+from sturdis.doctor.observe.outcomes import with_vitals
 from sturdis.invocation import sturdis
 from sturdis.jobs.failed import MAX_JOBS
 from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
+from sturdis.redis.client import Link, RefusedError
 from sturdis.units import lasting, printable, shortened
 
 
-def text(found: Detail, commands: Commands = PLAIN) -> str:
+def vitals(link: Link, detail: Detail) -> list[str]:
+    """Return the facts of a queue that `doctor` shows only if they are unusual."""
+    sample = QueueSample(**asdict(detail.snapshot))
+    with suppress(RefusedError):
+        history = observe_history.read(link, [sample]).get(sample.queue)
+        samples = QueueSamples(sample, sample, history=history, is_examined=False)
+        return [fact for fact, _is_unusual in of_queue(with_vitals(link, samples))]
+    return []
+
+
+def text(found: Detail, commands: Commands = PLAIN, facts: Sequence[str] = ()) -> str:
     """Return a queue's details as text."""
-    return "\n".join(_lines(found, commands))
+    return "\n".join(_lines(found, commands, facts))
 
 
-def _lines(detail: Detail, commands: Commands) -> Iterator[str]:
+def _lines(detail: Detail, commands: Commands, facts: Sequence[str]) -> Iterator[str]:
     snapshot = detail.snapshot
     states = ", ".join(f"{number:,} {state}" for state, number in snapshot.counts.items() if number)
     paused = f"; paused {snapshot.paused_by}".rstrip() if snapshot.is_paused else ""
@@ -28,6 +45,7 @@ def _lines(detail: Detail, commands: Commands) -> Iterator[str]:
         yield f"it has groups of BullMQ Pro; `{sturdis()} queues check` counts the jobs in them"
     if snapshot.is_limited:
         yield "a rate limit holds it back"
+    yield from facts
     yield from _failure_lines(detail, commands)
     if detail.slowest:
         yield f"\nslowest of the latest {LATEST:,} completed jobs"

@@ -47,6 +47,8 @@ def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
     options = _decoded(detail, b"opts")
     allowed = options.get("attempts") if isinstance(options, dict) else None
     yield "attempts", f"{_attempts(detail)} of {allowed or 1}"
+    yield "starts", to_text(fields.get(b"ats", b""))
+    yield "stalls", to_text(fields.get(b"stc") or fields.get(b"stalledCounter", b""))
     yield from ((label, to_text(fields.get(name, b""))) for label, name in VALUES.items())
     yield "error", to_text(fields.get(b"failedReason", b""))
     traces = _decoded(detail, b"stacktrace")

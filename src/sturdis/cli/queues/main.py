@@ -145,10 +145,11 @@ def show(
                 output.text(queue_job.text(job_info))
             return
         queue_info = detail.look(link, queues.named(queue))
+        facts = queue_detail.vitals(link, queue_info)
     if output.json:
-        output.value(queue_detail.values(queue_info, commands))
+        output.value(queue_detail.values(queue_info, commands) | {"facts": facts})
     else:
-        output.text(queue_detail.text(queue_info, commands))
+        output.text(queue_detail.text(queue_info, commands, facts))
 
 
 def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> None:

@@ -43,12 +43,10 @@ def report(
         problems: The findings, sorted with the worst last.
     """
     width = columns(sys.stdout)
-    notes = [
-        _entry(entry, width) if isinstance(entry, Entry) else remarks([entry]) for entry in aside
-    ]
+    notes = [*map(entry, aside)]
     counts = [part for line in summary.split("\n") for part in wrapped(line, width, INDENT)]
     parts = [target, "\n".join(counts), *(["\n".join(notes)] if notes else [])]
-    return "\n\n".join((*parts, *(_entry(entry, width) for entry in problems)))
+    return "\n\n".join((*parts, *map(entry, problems)))
 
 
 def remarks(notes: Iterable[str]) -> str:
@@ -68,18 +66,23 @@ def steps(title: str, commands: Iterable[str]) -> str:
     return "\n".join(lines)
 
 
-def _entry(entry: Entry, width: int) -> str:
-    name = f"[{entry.id}]"
-    lines = wrapped(f"{entry.label}{name}: {entry.text}", width, INDENT)
-    lines[0] = paint(entry.label, COLOURS.get(entry.label, "white")) + lines[0][len(entry.label) :]
-    for label, text in (
-        ("seen:", entry.seen),
-        ("why:", entry.why),
-        ("do:", commands_last(entry.do)),
-    ):
-        if text:
-            lines += _below(f"{INDENT}{label:<6}", text, width)
-    return "\n".join(lines)
+def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
+    """Return a finding or a note; long evidence follows a cause that would miss `cause_line`."""
+    if isinstance(finding, str):
+        return remarks([finding])
+    width, label = columns(sys.stdout), finding.label
+    lines = wrapped(f"{label}[{finding.id}]: {finding.text}", width, INDENT)
+    lines[0] = paint(label, COLOURS.get(label, "white")) + lines[0][len(label) :]
+    seen, why, do = (
+        _below(f"{INDENT}{name:<6}", text, width) if text else ()
+        for name, text in (
+            ("seen:", finding.seen),
+            ("why:", finding.why),
+            ("do:", commands_last(finding.do)),
+        )
+    )
+    lines += (*seen, *why) if len(lines) + len(seen) < cause_line else (*why, *seen)
+    return "\n".join((*lines, *do))
 
 
 def _below(label: str, text: str, width: int) -> Sequence[str]:

@@ -66,5 +66,6 @@ def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
 
 
 def possible(causes: Iterable[str]) -> str:
-    """Return a sentence that lists causes which the evidence does not tell apart."""
-    return f"Possible causes: {'; '.join(causes)}."
+    """Return the first cause as the likeliest, and the others on a line of their own."""
+    likeliest, *others = causes
+    return f"Likeliest cause: {likeliest}." + f"\nOther causes: {'; '.join(others)}." * bool(others)

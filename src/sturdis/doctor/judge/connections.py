@@ -10,11 +10,11 @@ from statistics import median
 
 from sturdis import replies
 from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
+from sturdis.doctor.clients import UNKNOWN, of_connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
 from sturdis.doctor.judge.advice import in_code, some
-from sturdis.doctor.judge.libraries import Driver, driver_of
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -96,20 +96,19 @@ BLOCKS_FOR = (
 
 
 _READ_TIMEOUTS = {
-    Driver.IOREDIS: "socketTimeout",
-    Driver.NODE_REDIS: "socket.socketTimeout",
-    Driver.PYTHON: "socket_timeout",
-    Driver.OTHER: "the client's read or idle timeout",
-    Driver.UNKNOWN: "the client's read timeout (socketTimeout in ioredis)",
+    "ioredis": "socketTimeout",
+    "node-redis": "socket.socketTimeout",
+    "python": "socket_timeout",
+    UNKNOWN: "the client's read timeout (socketTimeout in ioredis)",
 }
 _COMMAND_TIMEOUTS = {
-    Driver.IOREDIS: "commandTimeout",
-    Driver.UNKNOWN: "the timeout for commands (commandTimeout in ioredis)",
+    "ioredis": "commandTimeout",
+    UNKNOWN: "the timeout for commands (commandTimeout in ioredis)",
 }
 
 
 def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
-    option = _READ_TIMEOUTS[driver_of(workers)]
+    option = _READ_TIMEOUTS.get(of_connections(workers), "the client's read or idle timeout")
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
@@ -125,7 +124,7 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
 
 
 def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
-    option = _COMMAND_TIMEOUTS.get(driver_of(workers), "the timeout for commands")
+    option = _COMMAND_TIMEOUTS.get(of_connections(workers), "the timeout for commands")
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,

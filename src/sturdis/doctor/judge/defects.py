@@ -1,18 +1,17 @@
 """Adds a known defect to a diagnosis, if both the queue's release and its symptom fit."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from sturdis.bullmq import releases
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.releases import Symptom
+from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Job
-from sturdis.doctor.judge import connections
 from sturdis.doctor.judge.advice import in_code
-from sturdis.doctor.judge.libraries import library_of
 
 BY_KIND = {
     Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
@@ -28,10 +27,8 @@ SHOWN = 2
 def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     """Add the known defects that may have caused a diagnosis, and the release that fixes them."""
     symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
-    if symptoms and activity.workers_of(queue.queue) and library_of(queue, activity).is_python:
+    if not symptoms or library_of(queue, activity).client == "python":
         return found  # the known defects are those of the releases for Node
-    if not release:
-        return _unrecorded(found, symptoms, of_bull=queue.after.is_of_bull)
     # Ports of BullMQ write versions of their own.
     fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
     if not fitting or not queue.after.major:
@@ -42,27 +39,10 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
     )
     return replace(
         found,
-        why=f"{found.why} BullMQ {release}, which last opened the queue, has a defect that leaves "
-        f"this: {named}.",
+        why=f"BullMQ {release}, which last opened the queue, has a defect that leaves this: "
+        f"{named}. {found.why}",
         do=f"{found.do}\n"
         + in_code(f"upgrade BullMQ to {better} or newer, or it may happen again"),
-    )
-
-
-def _unrecorded(diagnosis: Diagnosis, symptoms: Sequence[Symptom], *, of_bull: bool) -> Diagnosis:
-    """Add advice to check for a matching defect, for a queue that does not record its release."""
-    known = [
-        defect for symptom in symptoms for defect in releases.unrecorded(symptom, of_bull=of_bull)
-    ]
-    if not known:
-        return diagnosis
-    newest = max(known, key=lambda defect: defect.fixed)
-    first, fixed = (".".join(map(str, version)) for version in (newest.first, newest.fixed))
-    return replace(
-        diagnosis,
-        do=f"{diagnosis.do}\ncheck your release of {'Bull' if of_bull else 'BullMQ'}, which the "
-        f"queue does not record. From {first} until the fix in {fixed}: {newest.what} "
-        f"({newest.reference})",
     )
 
 
@@ -73,10 +53,9 @@ def _symptoms(
         yield BY_KIND[diagnosis.kind]
     elif diagnosis.id == "workers.idle":
         yield from _of_idle_workers(queue, activity)
-    elif diagnosis.id in ("jobs.stalled", "jobs.stalling"):
-        yield Symptom.STALLS
     elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
-        yield Symptom.BEHIND_LONG_JOB
+        if queue.before.is_limited or (queue.history and queue.history.limits.rate):
+            yield Symptom.BEHIND_LONG_JOB
     elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value and diagnosis.seen.endswith("is gone"):
         yield Symptom.DEDUPLICATED
     elif diagnosis.kind == Kind.CHILD_FAILED.value:
@@ -94,8 +73,6 @@ def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[
     if queue.after.waiting == queue.after.due and any(worker.blocks for worker in workers):
         yield Symptom.OVERDUE
         return
-    if connections.silence(queue, activity) is None:  # otherwise nothing has reconnected
-        yield Symptom.IDLE
     if activity.after.get("cluster_enabled") == "1":
         yield Symptom.IDLE_IN_CLUSTER
     if workers and queue.has_lost_its_mark and not any(worker.blocks for worker in workers):
@@ -104,5 +81,5 @@ def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[
 
 def _failed_jobs(activity: ServerActivity) -> Iterator[Job]:
     """Yield the sampled failed jobs of all queues: a child may be in any."""
-    for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
+    for queue in activity.seen_queues:
         yield from queue.history.failed if queue.history else ()

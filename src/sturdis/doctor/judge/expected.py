@@ -181,8 +181,7 @@ def _absent(
 
 
 def _job_names(history: History) -> set[str]:
-    jobs = (*history.completed, *history.pending, *history.failed)
-    return {event.name for event in history.of_kind("added")} | {job.name for job in jobs}
+    return {event.name for event in history.of_kind("added")} | {job.name for job in history.jobs}
 
 
 def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:

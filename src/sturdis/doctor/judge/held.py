@@ -4,12 +4,12 @@ import math
 from collections.abc import Iterator, Sequence
 
 from sturdis.commands import Commands
+from sturdis.doctor.clients import Library, library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
 from sturdis.doctor.judge import memory
 from sturdis.doctor.judge.advice import in_code, jobs_are, on_key, possible, queue_task, since, some
-from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.doctor.judge.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -55,7 +55,7 @@ def _stalled(
         severity,
         "active jobs have lost their lock",
         evidence,
-        f"{possible(causes)} {why}",
+        f"{why} {possible(causes)}",
         NOT_NOW if memory.is_full(activity) else do,
         now=True,
     )
@@ -86,10 +86,7 @@ def _recovery(
         when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
         why = f"No worker checks for stalled jobs while the last check's mark exists; it {when}."
         unmark = on_key(commands, queue.queue, "del", "stalled-check")
-        lower = library.change(
-            f"lower {library.worker_option('stalledInterval')}",
-            in_n8n="lower QUEUE_WORKER_STALLED_INTERVAL",
-        )
+        lower = library.change("stalled_interval")
         do = f"{unmark}    allows the next check; then restart the workers\n{lower}"
         return Severity.SERIOUS, why, do
     if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
@@ -116,11 +113,11 @@ def _recovery(
 def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
     """Return the cause and the advice for idle workers that never check for stalled jobs."""
     why = "Workers are connected, but none checks for stalled jobs"
-    if library.is_python:
+    if library.client == "python":
         return f"{why}.", "restart the workers"
-    if library.is_bull:
+    if library.client == "bull":
         return f"{why}: their settings.stalledInterval may be 0.", library.change(
-            "set settings.stalledInterval to 30000", in_n8n="unset QUEUE_WORKER_STALLED_INTERVAL"
+            "stalled_interval"
         )
     why, do = f"{why}: they have skipStalledCheck", "run a worker without skipStalledCheck"
     if queue.after.major <= 1:
@@ -170,11 +167,7 @@ def _locked(
             "twice"
         )
         return
-    library = library_of(queue, activity)
-    lower = library.change(
-        f"lower {library.worker_option('lockDuration')}: locks are renewed while a job runs",
-        in_n8n="lower QUEUE_WORKER_LOCK_DURATION",
-    )
+    lower = library_of(queue, activity).change("shorter_lock")
     newer = "every connected worker came after they were fetched"
     yield Diagnosis(
         "jobs.locked",
@@ -215,7 +208,7 @@ def _postponed(
 
 def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if a client wrote a timestamp that is ahead of the server's clock."""
-    jobs = (*history.pending, *history.completed, *history.failed)
+    jobs = history.jobs
     by_producer = [job.added for job in jobs if not job.is_scheduled]
     by_worker = [history.checked, *(job.started for job in jobs)]
     for who, ages, effect in (

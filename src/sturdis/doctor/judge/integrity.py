@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from sturdis.bullmq import releases
 from sturdis.bullmq.problems import FINDING_IDS, OR_IN_BULLMQ, Kind, Problem
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.history import is_scheduled
 from sturdis.doctor.judge.advice import (
@@ -92,8 +92,7 @@ def with_causes(
             "its scheduler was removed or changed",
             "a job that was retried or stalled added a second next job, as in older releases",
         )
-        do = f"{finding.do}\nif they come back, upgrade the library"
-        return replace(finding, why=f"{finding.why} {possible(strays)}", do=do)
+        return replace(finding, why=f"{finding.why} {possible(strays)}")
     if problem.kind is not Kind.JOB_LOST:
         return finding
     bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
@@ -164,8 +163,9 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
             ),
         )
     if queue.after.legacy:
-        legacy = "a legacy repeatable cannot be restarted: remove it, and add it again"
-        return replace(finding, do=f"{finding.do}\n{in_code(legacy)}")
+        # A repair needs its last job, which is usually gone.
+        legacy = "restart the application, so that it adds its repeatable jobs again"
+        return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{finding.do}")
     return finding
 
 

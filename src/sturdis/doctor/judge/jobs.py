@@ -9,6 +9,7 @@ from sturdis import replies
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import SPARE_IDS, Queue
 from sturdis.commands import Commands
+from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.judge import (
@@ -27,7 +28,6 @@ from sturdis.doctor.judge import (
     workers,
 )
 from sturdis.doctor.judge.advice import SHOWN, in_code, on_key, possible, queue_task, some
-from sturdis.doctor.judge.libraries import library_of
 from sturdis.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.facts import Unseen
 from sturdis.precautions import RESTORE_FIRST
@@ -81,7 +81,7 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
 
 def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
     """Return notes on behaviour of the queues that is unusual but may be intended."""
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     notes: list[str] = []
     finding_ids: dict[Queue, set[str]] = {}
     for queue, finding in _findings(activity, commands):
@@ -130,7 +130,7 @@ def _without_abandoned(
 
 def is_only_paused(activity: ServerActivity) -> bool:
     """Return whether all legacy-format keys are just the normal pause of Bull or BullMQ 1 to 5."""
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     older = [queue.after for queue in queues if queue.after.older]
     return bool(older) and all(
         sample.is_paused and (sample.is_of_bull or sample.major in range(1, 6)) for sample in older
@@ -146,7 +146,7 @@ def _findings(
     for problem in activity.check.problems if isinstance(activity.check, KeyCheck) else ():
         if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in summarized:
             problems.setdefault(problem.queue, []).append(problem)
-    for queue in activity.queues if isinstance(activity.queues, Sequence) else ():
+    for queue in activity.seen_queues:
         own_problems = problems.pop(queue.queue, [])
         if not queue.is_examined:
             continue
@@ -168,9 +168,11 @@ def _of_queue(
     # Workers connect to the master; with keyPrefix they have another name, and other locks.
     sees_workers = activity.after.get("role") != "slave" and not is_displaced
     flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
+    ended = list(outcomes.diagnose(queue, activity, commands))
+    flow = _one_stall(flow, ended)
     if Kind.KEY_TYPE not in kinds:
         yield from flow
-    yield from outcomes.diagnose(queue, activity, commands)
+    yield from ended
     yield from misuse.diagnose(queue, activity)
     yield from connections.uneven_workers(queue, activity)
     blocked, problems = integrity.blocked_schedulers(problems, queue, commands)
@@ -189,6 +191,13 @@ def _of_queue(
         known.add("jobs.missing")
     sampled = (*_counter(queue, commands), *_misplaced(queue, activity, commands), *_legacy(queue))
     yield from (finding for finding in sampled if finding.id not in known)
+
+
+def _one_stall(flow: list[Diagnosis | str], ended: list[Diagnosis | str]) -> list[Diagnosis | str]:
+    """Drop the finding of a job that is just stalling, if that is known to happen in its queue."""
+    present = {item.id for item in ended if isinstance(item, Diagnosis) and item.is_wrong_now}
+    symptom = ("jobs.stalled", Severity.MINOR) if "jobs.stalling" in present else None
+    return [item for item in flow if isinstance(item, str) or (item.id, item.severity) != symptom]
 
 
 def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
@@ -232,7 +241,7 @@ def _of_flow(
 def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if scripts fail now, or have failed and a queue is not served."""
     before, after = activity.script_errors
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     wrong_type = replies.errors(activity.after, "WRONGTYPE")
     is_stopped = any(queue.stands_still and not queue.after.is_worked_on for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
@@ -280,7 +289,7 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     calls = _flush_calls(activity)
     if not activity.queues and activity.coverage.is_complete:
         calls += "; the server has served queues, and none is left"
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     schedules = "calls upsertJobScheduler() or adds repeatable jobs"
     limits = ". Set a global concurrency or rate limit again, too"
     has_bullmq = any(not queue.after.is_of_bull for queue in queues)
@@ -404,7 +413,7 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     yield from _leak(clients, commands)
     yield from _unread(clients, commands)
     # Early releases of Bull 3 name another connection of a worker than the one that fetches.
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
     hosts = {client.host for named in of_bull for client in named}
     others = [
@@ -426,8 +435,8 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         f"{ended} connections were closed and reopened within {activity.seconds:.1f} s",
         "An application creates a Queue per request, a probe runs without a pause, or workers keep "
         "losing their connection. Each connection costs a handshake, and over TLS much more.",
-        f"{commands.redis('client', 'list')}    shows new ones with age=0\n"
-        + in_code("create one Queue and keep it"),
+        f"{in_code('create one Queue and keep it')}\n"
+        f"{commands.redis('client', 'list')}    shows new ones with age=0",
     )
 
 

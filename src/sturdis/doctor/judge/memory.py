@@ -7,11 +7,11 @@ from msgspec.structs import replace
 from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import MemoryShare, Queue
 from sturdis.commands import Commands
+from sturdis.doctor.clients import of_connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
 from sturdis.doctor.judge import abandoned
 from sturdis.doctor.judge.advice import in_code, queue_task
-from sturdis.doctor.judge.libraries import Driver, driver_of
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import human_bytes
@@ -171,12 +171,12 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     again = f"or {share.what} keep filling the memory"
     most = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
     if share.kind in RETENTION:
-        queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+        queues = activity.seen_queues
         if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
             yield in_code(f"give the jobs {RETENTION[share.kind]}: {most}, {again}")
         else:
             yield in_code(f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}")
-    elif share.kind == "events" and driver_of(activity.script_clients) is Driver.PYTHON:
+    elif share.kind == "events" and of_connections(activity.script_clients) == "python":
         yield in_code(f"return small results from jobs, or call queue.trimEvents({most}), {again}")
     elif share.kind == "events":
         yield in_code(

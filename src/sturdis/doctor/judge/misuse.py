@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from itertools import islice
 
-from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.clients import library_of
+from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge.advice import SHOWN, in_code, possible, since, some
-from sturdis.doctor.judge.libraries import library_of
+from sturdis.doctor.judge.advice import SHOWN, possible, since, some
 from sturdis.report import Severity
 from sturdis.units import printable
 
@@ -32,7 +32,6 @@ MOVES_ITSELF = (
     "the processor calls moveToCompleted() or moveToFailed(), which also fetches a job that nobody "
     "runs"
 )
-"""A cause of stalled jobs."""
 
 
 def diagnose(
@@ -40,7 +39,7 @@ def diagnose(
 ) -> Iterator[Diagnosis | str]:
     """Yield findings for wrong job options, swallowed errors, duplicate adds and lock errors."""
     history = queue.history or History()
-    jobs = (*history.pending, *history.completed, *history.failed)
+    jobs = history.jobs
     mistakes = {
         mistake: job.id
         for job in jobs
@@ -113,18 +112,14 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
     """Yield a diagnosis for jobs that lost their lock without stalling."""
     if not jobs:
         return
-    causes, fix = [MOVES_ITSELF], "end a job only by returning or throwing"
+    causes = [MOVES_ITSELF]
     if not queue.after.is_of_bull:
         causes.append(
             "it calls moveToDelayed() or moveToWaitingChildren() without the token, or then returns"
         )
-        fix += (
-            "; pass the token to moveToDelayed() and moveToWaitingChildren(), and then throw "
-            "DelayedError or WaitingChildrenError"
-        )
     causes.append("another client moved the job")
     causes.append("the lock expired, as the event loop was blocked for lockDuration")
-    lock_duration = library_of(queue, None).worker_option("lockDuration")
+    library = library_of(queue, None)
     yield Diagnosis(
         "jobs.moved",
         Severity.MINOR,
@@ -132,7 +127,7 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
         f"{queue.name}: {len(jobs)} sampled jobs ({some(job.id for job in jobs)}) have an error "
         f"such as: {printable(jobs[0].error)}",
         f"A worker finishes a job when its processor ends, and needs its lock. {possible(causes)}",
-        in_code(f"{fix}; otherwise raise {lock_duration}"),
+        f"{library.change('own_moves')}\n{OTHERWISE}\n{library.change('lock_duration')}",
         since=began,
         now=True,
     )

@@ -8,10 +8,10 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from sturdis.commands import Commands
+from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
 from sturdis.doctor.judge.advice import some
-from sturdis.doctor.judge.libraries import library_of
 from sturdis.doctor.judge.workers import RECONNECT_SECONDS
 from sturdis.errors import ClusterError
 from sturdis.facts import Unseen
@@ -137,7 +137,7 @@ def _hung(
         "Unless they ran on that node, they still wait on their connections to it. A lost node "
         "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
         f"{do}\nfor the next time, set proxy.everyNode: true in the spec\n"
-        + library_of(queues[0], activity).notice_dead_connections(),
+        + library_of(queues[0], activity).change("dead_connections"),
     )
 
 

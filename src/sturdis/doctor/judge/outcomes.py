@@ -9,13 +9,14 @@ from msgspec.structs import replace
 from sturdis.bullmq.failures import FailedJob, FailureGroup, grouped, left_out, not_read
 from sturdis.bullmq.signature import headline
 from sturdis.commands import Commands
+from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
-from sturdis.doctor.history import History, is_scheduled
+from sturdis.doctor.history import LOCK_ERRORS, History, is_scheduled
 from sturdis.doctor.judge.advice import as_history, in_code, possible, queue_task, since, some
 from sturdis.doctor.judge.held import SAME_TIME_SECONDS
-from sturdis.doctor.judge.libraries import Library, library_of
-from sturdis.doctor.judge.misuse import MOVES_ITSELF
+from sturdis.doctor.logs import kinds
+from sturdis.doctor.logs.evidence import likely_causes
 from sturdis.report import Severity
 from sturdis.units import counted, lasting, printable
 
@@ -59,10 +60,9 @@ KNOWN_ERRORS: Sequence[KnownError] = (
         NO_HANDLER,
         "Bull gives a job to any process that handles the queue, and fails it there if that one "
         "has no handler for the job's name.",
-        "look for other deployments on this Redis, and give each its own database\n"
-        + in_code(
+        in_code(
             "call queue.process for every job name, or for '*', in every process that handles the "
-            "queue, or use a queue for each name"
+            "queue; give another deployment on this Redis its own database"
         ),
     ),
     KnownError(
@@ -85,7 +85,7 @@ KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
         "Promise timed out",
         "The jobs ran longer than their timeout option. Bull fails them, but does not stop them.",
-        f"find what the jobs wait for\n{in_code('raise the timeout')}",
+        in_code("raise the timeout, or find what the jobs wait for"),
     ),
 )
 
@@ -94,6 +94,9 @@ _LIBRARY_ERRORS = (STALLED, *(known.sign for known in KNOWN_ERRORS))
 RECOVERED = "jobs failed earlier, and newer ones succeed"
 MIN_COMPLETED_SINCE = 10
 """Jobs that must have completed since the last failure for the failures to be over."""
+
+CURED_SECONDS = 600
+"""Time without a stall or an error of the library after which these may be over."""
 
 
 def diagnose(
@@ -106,14 +109,16 @@ def diagnose(
         *_stalling(queue, history, failures, activity, commands),
         *_known(queue, failures, activity, commands),
     ]
-    own_errors = (failure for failure in failures if failure.error.startswith(_LIBRARY_ERRORS))
-    newest = min((*_stalls(history).values(), *(failure.age for failure in own_errors)), default=0)
+    faults = [*_stalls(history).values()]
+    faults += (failure.age for failure in failures if _is_of_library(failure, history))
     for finding in explained:
-        if isinstance(finding, Diagnosis) and newest >= HOUR and _has_recovered(history, newest):
-            yield as_history(finding, RECOVERED)
-        else:
-            yield finding
-    others = [failure for failure in failures if not failure.error.startswith(_LIBRARY_ERRORS)]
+        is_over = min(faults, default=0) >= CURED_SECONDS and _has_recovered(history, faults)
+        yield (
+            as_history(finding, RECOVERED)
+            if is_over and isinstance(finding, Diagnosis)
+            else finding
+        )
+    others = [failure for failure in failures if not _is_of_library(failure, history)]
     if not explained or 2 * len(others) > len(failures):
         yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
@@ -122,8 +127,15 @@ def diagnose(
     yield from _dropped(queue, history)
 
 
-def _has_recovered(history: History, failure_age: float) -> bool:
-    return sum(run.age < failure_age for run in history.runs) >= MIN_COMPLETED_SINCE
+def _is_of_library(failure: Failure, history: History) -> bool:
+    return failure.error.startswith(_LIBRARY_ERRORS) or failure.job in _failed_by_stalls(history)
+
+
+def _has_recovered(history: History, faults: Sequence[float]) -> bool:
+    """Return whether more jobs have completed since the last fault than did between the faults."""
+    later = sum(age < min(faults) for age in history.completions)
+    between = sum(min(faults) < age < max(faults) for age in history.completions)
+    return later >= max(MIN_COMPLETED_SINCE, between)
 
 
 def completed_since(history: History, age: float) -> str:
@@ -234,104 +246,79 @@ def _stalling(
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
-    failed = _current(failures, STALLED)
+    late = _failed_by_stalls(history)
+    failed = [failure for failure in failures if failure.job in late and failure.age < HOUR]
+    failed += _current(failures, STALLED)
     stalls = _stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
-    newest = min(stalls.values())
-    fetched = newest + _ran(history)
-    evidence = (
-        f"{queue.name}: {len(stalls)} recent jobs stalled, the last one {lasting(newest)} ago"
-    )
-    workers, library = activity.workers_of(queue.queue), library_of(queue, activity)
-    survived = bool(workers) and all((worker.age or 0) + 1 > fetched for worker in workers)
+    newest, workers = min(stalls.values()), activity.workers_of(queue.queue)
+    evidence = f"{queue.name}: {counted(len(stalls), 'recent job')} stalled"
+    evidence += f", {len(failed)} failed for good" if failed else ""
+    evidence += f"; the last one {lasting(newest)} ago, and {completed_since(history, newest)}"
+    lead = min((worker.age or 0 for worker in workers), default=-HOUR) - newest - _ran(history)
+    # A worker that reports the lost lock is alive. Ages are whole seconds, so one that is
+    # restarted at once looks like the first one.
+    is_late = any(job.stalls and job.has_lock_error for job in history.jobs)
     # Jobs that lose their worker or server together stall once, and at about the same time.
     is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
-    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and not survived
+    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and lead <= -1
+    library = library_of(queue, activity)
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
         yield (
-            f"{evidence}; they may run twice, or fail by maxStalledCount. If no worker was "
-            f"restarted then, one did not renew its locks, as when a job blocks the event loop; "
-            f"{in_code(_longer_locks(library))}"
+            f"{evidence}. They may run twice. If no worker was restarted then, a job may block "
+            f"the event loop; {library.change('lock_duration')}"
         )
         return
-    if failed:
-        evidence += f"; {len(failed)} failed with `{STALLED}`"
-    # Ages are whole seconds, so a worker that is restarted at once looks like the first one.
-    survived = survived and all(
-        (worker.age or 0) - SAME_TIME_SECONDS > fetched for worker in workers
-    )
-    if survived:
-        evidence += "; its workers have been connected since before that"
-    causes = _stall_causes(history, stalls, activity, library, survived=survived)
-    do = _stall_advice(library, survived=survived)
+    facts = _stall_facts(history, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
+    causes, deciding = likely_causes(kinds.load()["stalled"], facts)
     yield Diagnosis(
         "jobs.stalling",
         Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         "jobs fail by stalling" if failed else "jobs stall, and run again",
-        evidence,
-        f"{STALLING} {possible(causes)}",
-        f"{do}\n{_retry_sign(queue, STALLED, commands)}" if failed else do,
+        "; ".join((evidence, *deciding)),
+        f"{possible(cause.why for cause in causes)}\n{STALLING}",
+        library.advice(causes, *([_retry_stalled(queue, failed, commands)] if failed else ())),
         since=since(activity, max(stalls.values())),
         now=True,
     )
 
 
-def _longer_locks(library: Library) -> str:
-    advice = LONGER_LOCKS.replace("lockDuration", library.worker_option("lockDuration"))
-    return advice.replace("sandboxed processor", "process pool") if library.is_python else advice
-
-
-def _stall_advice(library: Library, *, survived: bool) -> str:
-    """Return the advice against stalls; `survived` rules out that workers were killed."""
-    environment, code = "give the workers more CPU, or fewer jobs at once", _longer_locks(library)
-    if not survived:
-        environment = (
-            "look for crashes and OOM kills of the workers; give them more memory and CPU, and "
-            "time to end their jobs before a stop"
-        )
-        code += "; await queue.close() on SIGTERM" if library.is_bull else f"; {CLOSE_WORKERS}"
-    return f"{environment}\n{library.change(code, in_n8n='raise QUEUE_WORKER_LOCK_DURATION')}"
-
-
-def _stall_causes(
-    history: History,
-    stalls: Mapping[str, float],
-    activity: ServerActivity,
-    library: Library,
-    *,
-    survived: bool,
+def _stall_facts(
+    history: History, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
+    """Return the facts that select the causes of stalls, by their names in `evidence.FACTS`."""
     uptime = activity.number("uptime_in_seconds")
     starts = (event.age for event in history.of_kind("active") if event.job in stalls)
-    restarted = min(stalls.values()) < uptime < max(starts, default=0) - 1
-    causes = (
-        (activity.number("evicted_keys") > 0, "the server has evicted keys, such as locks"),
-        (restarted, "the server was restarted during the job"),
-        (True, "the job blocks the worker's event loop"),
-        (True, "the worker gets no CPU, or no reply from the server, for that long"),
-        (not survived, "workers crash or are killed during jobs"),
-        (library.is_node_bullmq, "nothing renews the lock (getNextJob, skipLockRenewal)"),
-        (True, MOVES_ITSELF),
-    )
-    return [cause for applies, cause in causes if applies]
+    facts = {
+        "evicted": activity.number("evicted_keys") > 0,
+        "restarted": min(stalls.values()) < uptime < max(starts, default=0) - 1,
+        "survived": survived,
+    }
+    return [name for name, holds in facts.items() if holds]
+
+
+def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Commands) -> str:
+    """Return the advice to retry jobs that failed by stalling, whatever error they were left."""
+    signs = (STALLED, *LOCK_ERRORS)
+    left = (sign for sign in signs if any(failure.error.startswith(sign) for failure in failed))
+    return "\n".join(retry_advice(queue, commands, "--reason", sign.strip()) for sign in left)
 
 
 STALLING = (
     "A job stalls when its lock is not renewed within lockDuration (30 s). It fails once it has "
     "stalled more often than maxStalledCount allows (1 by default, 0 in n8n), and else runs again."
 )
-LONGER_LOCKS = (
-    "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
-    "without a renewal"
-)
-CLOSE_WORKERS = "await worker.close() on SIGTERM"
+
+
+def _failed_by_stalls(history: History) -> set[str]:
+    """Return the failed jobs whose counter shows stalls: a late worker overwrites their error."""
+    return {job.id for job in history.failed if job.stalls and job.has_lock_error}
 
 
 def _stalls(history: History) -> dict[str, float]:
     """Return the seconds since each job's last stall, for stalls within the last hour."""
-    jobs = (*history.completed, *history.pending)
-    stalls = {job.id: job.started for job in jobs if job.stalls and job.started is not None}
+    stalls = {job.id: job.started for job in history.jobs if job.stalls and job.started is not None}
     stalls |= {event.job: event.age for event in history.of_kind("stalled")}
     return {job: age for job, age in stalls.items() if age < HOUR}
 
@@ -359,7 +346,8 @@ def _known(
                 Severity.SERIOUS,
                 "the queue's library fails jobs",
                 f"{queue.name}: {len(matching)} recent jobs failed, the last one "
-                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
+                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}\n"
+                + completed_since(queue.history or History(), matching[0].age),
                 known.why + detail,
                 f"{known.do}\n{_retry_sign(queue, known.sign, commands)}",
                 since=since(activity, matching[-1].age),
@@ -411,6 +399,8 @@ def _failing(
         f"{queue.name}: {share.failed} of the last {share.finished} jobs failed for good, the last "
         f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
     )
+    history, last = queue.history or History(), failures[0].age if failures else share.last
+    evidence += f"\n{completed_since(history, last)}"
     if not queue.after.counts.get("failed"):
         errors = group_lines(queue, recent, commands) if len(recent) > 1 else ()
         do = "\n".join((f"remove the cause; {retry_advice(queue, commands)}", *errors))
@@ -425,9 +415,7 @@ def _failing(
     finding = Diagnosis(
         "jobs.failing", Severity.CRITICAL, "most jobs fail", evidence, why, do, since=began
     )
-    is_over = _has_recovered(
-        queue.history or History(), failures[0].age if failures else share.last
-    )
+    is_over = _has_recovered(history, [last])
     yield as_history(finding, RECOVERED) if is_over else finding
 
 
@@ -505,7 +493,7 @@ def _looping(
             f"{evidence}; {queue.after.waiting} jobs are waiting",
             "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
             "job returns to the head of the queue.",
-            f"{queue_task(commands, 'show', queue.queue, job)}    shows it\n{in_code(fix)}",
+            f"{in_code(fix)}\n{queue_task(commands, 'show', queue.queue, job)}    shows it",
             since=since(activity, first),
         )
 

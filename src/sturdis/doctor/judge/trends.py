@@ -245,9 +245,8 @@ def starved(
         f"{lasting_precisely(max(0, median(waits)))}",
         "Jobs without a priority go before all that have one, and then the lower number first. "
         "The others only run when none of those waits.",
-        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them; run "
-        "more workers\n"
-        + in_code("give every job of the queue a priority, or use a queue of its own"),
+        in_code("give every job of the queue a priority, or use a queue of its own\n")
+        + f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
         since=since(activity, waited) if activity else None,
     )
 

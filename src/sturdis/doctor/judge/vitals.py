@@ -27,10 +27,15 @@ def unusual(activity: ServerActivity) -> Iterator[tuple[str, str]]:
 def of_queue(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
+    if queue.stands_still:
+        yield (
+            f"{counted(max(queue.after.waiting, queue.after.held), 'job')} waiting, none fetched",
+            True,
+        )
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
-        starts = f"was started {counted(job.starts, 'time')} and " if job.starts else ""
-        fact = f"job {printable(job.id)} {starts}has stalled {counted(job.stalls, 'time')}"
+        starts = f"{counted(job.starts, 'start')} and " if job.starts else ""
+        fact = f"job {printable(job.id)} has had {starts}{counted(job.stalls, 'stall')}"
         yield fact, job.stalls > 0 and (job.started or 0) < outcomes.DAY
     if failures := outcomes.failures_of(queue):
         age, kept = failures[0].age, queue.after.counts.get("failed", 0)

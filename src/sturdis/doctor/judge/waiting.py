@@ -120,7 +120,7 @@ HANGS = (
     "for a job of the same queue"
 )
 
-FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart and upgrade them"
+FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart them"
 
 RESTART = (
     "If they hang, restart the workers: the jobs then stall, and run again unless they exceed "

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from sturdis.bullmq import releases, suggest
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.clients import Library, library_of, of_connections
+from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History
-from sturdis.doctor.judge import connections, libraries, memory
-from sturdis.doctor.judge.advice import SHOWN, in_code, jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge import connections, memory
+from sturdis.doctor.judge.advice import SHOWN, in_code, jobs_are, possible, since, some
 from sturdis.doctor.judge.connections import POLL_SECONDS
-from sturdis.doctor.judge.libraries import Library, library_of
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting
@@ -36,6 +36,10 @@ WORKERS_SHOWN = 3
 NO_WORKER = "jobs are waiting, and no worker is connected"
 
 ONLY_PRODUCERS = "its workers have stopped, and these are producers, which Bull 3 also names"
+
+NEVER_RUN = "run() was never called (autorun: false)"
+
+KEEP_ALIVE = "keep the server's tcp-keepalive below the idle timeout of any NAT or firewall"
 
 NOT_NOW = (
     "free memory first, as memory.used says: a worker that starts now cannot fetch jobs, and "
@@ -89,7 +93,7 @@ def unserved_for(queue: QueueSamples) -> float | None:
 def _explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
     workers = activity.workers_of(queue.queue)
     if _lacks_scheduler(queue, activity):
-        return _no_scheduler(queue, activity, commands)
+        return _no_scheduler(queue, activity)
     if workers and (replica := connections.former_master(queue, activity)):
         return _on_former_master(queue, activity, replica)
     if any(worker.blocks for worker in workers):
@@ -143,7 +147,7 @@ def _lacks_scheduler(queue: QueueSamples, activity: ServerActivity) -> bool:
     return bool(activity.workers_of(queue.queue)) and not any(map(activity.workers.get, names))
 
 
-def _no_scheduler(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
         "workers.scheduler",
         Severity.CRITICAL,
@@ -151,8 +155,7 @@ def _no_scheduler(queue: QueueSamples, activity: ServerActivity, commands: Comma
         f"{standstill(queue, activity)}; the queue has the delay stream of BullMQ 1",
         "In BullMQ 1 only a QueueScheduler moves delayed, repeatable, rate-limited and retried "
         "jobs on, and recovers stalled ones. Workers do that themselves from BullMQ 2.",
-        f"{queue_task(commands, 'show', queue.queue)}    shows the overdue jobs\n"
-        + in_code("run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ"),
+        in_code("run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ"),
     )
 
 
@@ -247,6 +250,12 @@ def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
     return "\n" + in_code(f"upgrade BullMQ to {known[0].better} or newer") if known else ""
 
 
+def _follow(library: Library) -> str:
+    """Return the advice that moves workers to the new master after the next failover."""
+    disconnect = "after a failover, CLIENT KILL TYPE normal on the former master moves them too"
+    return library.change("follow_failover") or disconnect
+
+
 def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
     return Diagnosis(
         "workers.replica",
@@ -257,8 +266,7 @@ def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: st
         "A failover ends a worker's blocking read, so that connection follows the new master. The "
         "one for its commands stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        f"restart the workers; the jobs are intact\n"
-        f"{library_of(queue, activity).follow_failovers()}",
+        f"restart the workers; the jobs are intact\n{_follow(library_of(queue, activity))}",
     )
 
 
@@ -283,8 +291,8 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         "The server has answered their last read, and an idle worker would read again at once. "
         f"Such a worker logs nothing, and passes its health checks. {possible(causes)}",
         "restart the workers; the jobs are intact\n"
-        "on a serverless platform, move the workers to a process that always runs\n"
-        + library_of(queue, activity).against_dropped_connections(),
+        f"{library_of(queue, activity).change('dead_connections')}\n{OTHERWISE}\n"
+        f"on a serverless platform, move the workers to a process that always runs\n{KEEP_ALIVE}",
     )
 
 
@@ -303,9 +311,9 @@ def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]
         if not any(worker.has_fetched for worker in workers):
             yield ONLY_PRODUCERS
     else:
-        yield "worker.pause() was called"
         if not all(worker.has_fetched for worker in workers):
-            yield "run() was never called (autorun: false)"
+            yield NEVER_RUN
+        yield "worker.pause() was called"
     if not _ignores_jobs(queue):  # a check for stalled jobs needs a running event loop
         yield "the process is suspended, or its event loop is blocked"
     yield "a reply was lost when its connection was cut"
@@ -316,6 +324,8 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     workers = activity.workers_of(queue.queue)
     causes = list(_idle_causes(queue, activity))
     do = "restart the workers"
+    if causes[0] == NEVER_RUN:
+        do = f"{in_code('call worker.run(), or remove autorun: false')}\n{OTHERWISE}\n{do}"
     if ONLY_PRODUCERS in causes:
         do += ", or start them"
     elif workers and not queue.after.is_of_bull:
@@ -367,7 +377,7 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
     do = f"if these workers are meant for these jobs, give them the producer's {differs}"
     if theirs.prefix != ours.prefix:
         do += f": prefix: {ours.prefix!r}"
-        if libraries.Library(driver=libraries.driver_of(activity.named_for(theirs))).may_be_ioredis:
+        if Library(of_connections(activity.named_for(theirs))).may_be_ioredis:
             do += ", and no keyPrefix on any connection"
     return Diagnosis(
         "workers.none",
@@ -394,30 +404,30 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         "they use another server" + (", database, prefix or queue name" if may_be_here else ""),
     ]
     start = "start its workers; if they run, look for connection errors in their log"
+    otherwise = [f"{commands.redis('client', 'list')}    shows who is connected"]
     if was_served or queue.after.is_of_bull:  # Bull leaves no trace of a removed job
         causes.append("their connections were dropped on the way, and they have not noticed")
-        start += ". If they run and log nothing, restart them, and "
-        start += library.against_dropped_connections()
+        otherwise += ["if they run and log nothing, restart them"]
+        otherwise += [library.change("dead_connections"), KEEP_ALIVE]
     if queue.standstill.checked is not None and _defects(queue, activity):
         causes += _defect_causes(queue, activity)
         start = f"start its workers, or restart them if they run{_upgrade(queue, activity)}"
     if replica := connections.former_master(queue, activity):
         causes.insert(0, f"they are still on the former master, which answers READONLY: {replica}")
-        start = f"restart the workers, or start them\n{library.follow_failovers()}"
+        start = f"restart the workers, or start them\n{_follow(library)}"
     elif replicas := ", ".join(connections.replica_addresses(activity)):
         causes.insert(1, f"they are connected to a replica ({replicas}), which gives out no jobs")
         start += "\nmake sure that the workers' address leads only to the master, never a replica"
     if queue.queue in activity.only_named:
-        causes.append("queue.process() was not called, or has a connection with lazyConnect")
+        causes.insert(0, "queue.process() was not called, or has a connection with lazyConnect")
         start = "start its workers: they must call queue.process(), without lazyConnect"
-    list_clients = f"{commands.redis('client', 'list')}    shows who is connected"
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
         NO_WORKER,
         f"{standstill(queue, activity)}; {_absence(queue, activity)}",
         possible(causes),
-        NOT_NOW if memory.is_full(activity) else f"{start}\n{list_clients}",
+        NOT_NOW if memory.is_full(activity) else "\n".join((start, OTHERWISE, *otherwise)),
     )
 
 
@@ -494,7 +504,7 @@ def sharing(activity: ServerActivity, commands: Commands) -> Iterator[str]:
 
     Another deployment's worker looks like any other, so only the user can tell.
     """
-    queues = activity.queues if isinstance(activity.queues, Sequence) else ()
+    queues = activity.seen_queues
     hosts = {
         queue.name: [
             worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched

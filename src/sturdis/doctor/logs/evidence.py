@@ -13,7 +13,7 @@ from sturdis.doctor.logs.lines import Tally
 from sturdis.doctor.logs.timeline import RETRY_SECONDS, UPTIME_PRECISION, least_age
 
 FACTS = {
-    "restarted": "the target started at the time of these errors",
+    "restarted": "the target started at that time",
     "was_up": "the target was running during all of these errors",
     "plain": "the target is reached without TLS",
     "tls": "the target is reached with TLS",
@@ -29,6 +29,7 @@ FACTS = {
     "known_user": "ACL LOG shows failed logins as a user that exists and is on",
     "evicted": "the target has evicted keys",
     "no_evictions": "the target has evicted no key",
+    "survived": "the workers stayed alive",
     "no_flush": "the target has not been flushed",
     "master": "the target is a master",
     "replica": "the target is a replica",
@@ -81,7 +82,7 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
             supporting += support
         elif not cause.only_if_shown:
             possible.append(cause)
-    deciding = dict.fromkeys(supporting or against)
+    deciding = dict.fromkeys(name for name in supporting or against if name != f"logs.{kind.id}")
     return pointed_to or possible, [
         FACTS.get(name, f"the log also has {name}") for name in deciding
     ]

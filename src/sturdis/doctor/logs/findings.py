@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from sturdis import precautions, providers
 from sturdis.commands import PLAIN, Commands
+from sturdis.doctor import clients
 from sturdis.doctor.diagnosis import OTHER_ERRORS, RANKS, Diagnoses, Diagnosis, LoggedError, ranked
-from sturdis.doctor.logs import clients, evidence, kinds, owners, timeline
+from sturdis.doctor.judge.advice import possible
+from sturdis.doctor.logs import evidence, kinds, owners, timeline
 from sturdis.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.doctor.logs.kinds import CONNECTION, Kind
 from sturdis.doctor.logs.lines import Tally
@@ -27,6 +29,8 @@ MAX_SIGNATURES_SHOWN = 5
 
 EARLIER = "earlier, "
 """The prefix of the headline of an error that is over."""
+
+EXAMINE = "{doctor}    examines the server and its queues"
 
 ANY_SERVER = Commands(address="ADDRESS")
 """Commands with a placeholder address. The default target may not be the log's server."""
@@ -55,6 +59,19 @@ ON_SERVER: Mapping[str, tuple[str, ...]] = {
 }
 """For each kind, the server's findings that report the same problem. Each is an id, optionally
 followed by the first word of its evidence. Findings with the same headline match too."""
+
+_OF_STALLS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
+
+IN_QUEUES: Mapping[str, tuple[str, ...]] = {
+    "job_missing": ("jobs.displaced", "jobs.missing", "keys.evicted"),
+    "job_state": _OF_STALLS,
+    "lock_lost": _OF_STALLS,
+    "moved": ("errors.rising",),
+    "no_handler": ("jobs.aborted",),
+    "sandbox": ("jobs.aborted",),
+    "stalled": _OF_STALLS,
+}
+"""For each kind, the server's present findings for which it is only further evidence."""
 
 _CURED_IN_CLIENTS_TOO = ("max_clients", "readonly")
 
@@ -115,10 +132,8 @@ def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple
 
 def _is_same(kind: str, of_log: Diagnosis, of_server: Diagnosis) -> bool:
     names = {of_server.id, f"{of_server.id} {of_server.seen.partition(' ')[0]}"}
-    is_current = not of_log.is_over
-    return of_log.what == of_server.what or (
-        is_current and bool(names & {*ON_SERVER.get(kind, ())})
-    )
+    same = {*ON_SERVER.get(kind, ()), *(IN_QUEUES.get(kind, ()) if of_server.is_wrong_now else ())}
+    return of_log.what == of_server.what or (not of_log.is_over and bool(names & same))
 
 
 def _is_likely_ours(tally: Tally, scan: Scan) -> bool:
@@ -173,12 +188,11 @@ def _diagnosis(
     if refusal and not kind.do:
         do = refusal.do(commands)
     else:
-        do = _filled(clients.advice([*causes, kind], _client(tally, scan, server)), commands)
+        library = clients.Library(_client(tally, scan, server))
+        no_step = "update n8n, or report the error there" if library.client == "n8n" else EXAMINE
+        do = _filled(library.advice(causes, *library.steps(kind)) or no_step, commands)
     do = precautions.saving_first(comparison.do or do, commands if server else ANY_SERVER)
-    alternatives = ". Or ".join(cause.why for cause in causes)
-    why = (
-        f"{alternatives[:1].upper()}{alternatives[1:]}. {kind.why}".strip() if causes else kind.why
-    )
+    why = f"{kind.why} {possible(cause.why for cause in causes)}".strip() if causes else kind.why
     earlier_kinds, is_assumed = _causes(kind, others), kind.id not in scan.certain
     if earlier_kinds:
         why = f"It may follow from logs.{earlier_kinds[0]}; cure that first. Otherwise: {why}"

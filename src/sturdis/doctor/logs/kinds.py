@@ -54,6 +54,9 @@ class Kind(Remedy, frozen=True):
     """None for a harmless message. `what`, if set, is then printed as a note."""
     what: str = ""
     causes: Sequence[Cause] = ()
+    """The likeliest first."""
+    causes_of: str = ""
+    """The id of a kind whose causes this one shares."""
     refusal: str = ""
     """The error in `server_errors.REFUSALS` that supplies a missing `what` or `do`."""
     messages: Texts = {}
@@ -178,7 +181,11 @@ def load() -> Mapping[str, Kind]:
     """Return all kinds by their id, in the order of the table."""
     files = sorted((resources.files(__package__) / "table").iterdir(), key=lambda file: file.name)
     rows = [row for file in files for row in tomllib.loads(file.read_text("utf-8"))["kind"]]
-    return {kind.id: kind for kind in msgspec.convert(rows, list[Kind])}
+    table = {kind.id: kind for kind in msgspec.convert(rows, list[Kind])}
+    return {
+        name: msgspec.structs.replace(kind, causes=table[kind.causes_of or name].causes)
+        for name, kind in table.items()
+    }
 
 
 @cache

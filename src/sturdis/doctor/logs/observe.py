@@ -6,9 +6,9 @@ from contextlib import suppress
 
 from sturdis import providers, replies
 from sturdis.bullmq.queues import WORKERS_WAIT_IN
+from sturdis.doctor import clients
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnoses
-from sturdis.doctor.logs import clients
 from sturdis.doctor.logs.confirm import ServerNow
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.reach.server import reach

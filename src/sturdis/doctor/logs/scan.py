@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
-from sturdis.doctor.logs import clients, consoles, kinds, owners, text, unlisted
+from sturdis.doctor import clients
+from sturdis.doctor.logs import consoles, kinds, owners, text, unlisted
 from sturdis.doctor.logs.kinds import Message
 from sturdis.doctor.logs.lines import Line, Log, Process, Tally, count
 from sturdis.doctor.logs.text import AHEAD, Block
