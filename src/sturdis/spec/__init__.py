@@ -512,7 +512,7 @@ class Spec(Section, frozen=True):
         Meta(
             max_length=1000,
             description="Findings that verify, doctor and `queues check` accept, each as ID or "
-            "ID:QUEUE: they are counted, and do not set the exit status (docs/doctor.md). "
+            "ID:QUEUE: they are counted, and do not set the exit status (docs/stuck-jobs.md). "
             "Default none.",
         ),
     ] = ()
