@@ -106,7 +106,9 @@ def test_any_result_is_short_and_hides_no_present_trouble(seed):
 def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, capsys):
     result = run.judge_server(Spec(), sight(**seen))
     result = replace(result, found=[*result.found, problem("memory.maxmemory", SERIOUS)])
-    assert diagnoses.show(Output(json=True), result, verbose=False, now=True) == status
+    output = Output()
+    output.json = True
+    assert diagnoses.show(output, result, verbose=False, now=True) == status
     assert (json.loads(capsys.readouterr().out)["jobs_now"], result.exit_status) == (jobs_now, 1)
 
 

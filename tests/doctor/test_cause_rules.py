@@ -8,13 +8,11 @@ from msgspec.structs import replace
 from sturdis.bullmq import releases
 from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import MemoryShare, Queue
-from sturdis.doctor import run
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import KeyCheck, Load, SlowCommand, Standstill
 from sturdis.doctor.history import Event, History, Job
 from sturdis.doctor.judge import connections, memory
 from sturdis.report import Severity
-from sturdis.spec import Spec
 from tests.support.live_facts import (
     CALM,
     IDLE,
@@ -227,15 +225,6 @@ def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
     info = risen(**errors)["after"]
     (note,) = notes(sight(clients=[WORKER], before=info, after=info))
     assert ("it has refused writes" in note) == is_named
-
-
-@pytest.mark.parametrize("count", [1, 3])
-def test_next_steps_count_workers_sharing_a_queue(count):
-    workers = [replace(WORKER, address=f"10.0.0.{n}:4000") for n in range(count)]
-    emptied = queue(replace(EMPTY, events=36))
-    told = run.judge_server(Spec(), sight(queues=emptied, clients=workers))
-    assert (told.found, told.notes) == ((), ())
-    assert ("has 3, at 10.0.0.0, 10.0.0.1" in told.next_steps[0]) == (count == 3)
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ SILENT = replace(WORKER, flags="N", idle=35)
 )
 def test_advice_names_only_options_of_the_workers_client(worker, options):
     advice = only(sight(queues=queue(IDLE, history=History()), clients=[worker])).do
-    before_code, _marker, code = advice.partition("with a change of code")
+    before_code, _break, code = advice.partition("\n")
     candidates = ("socketTimeout", "socket_timeout", "if they use ioredis")
     assert [option for option in candidates if option in code] == options
     assert before_code.startswith("restart the workers")

@@ -76,8 +76,8 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
     groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
     assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
     advice = told(examined(server), "jobs.failing").do
-    assert "not shown: 10 jobs with 4 other errors" in advice
-    assert all(group["retry"] in advice.splitlines() for group in groups[:3])
+    assert "not shown: 21 jobs with 6 other errors" in advice
+    assert groups[0]["retry"] in advice.splitlines()
     first = 1
     for group in groups:
         before = failed_ids(server)

@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from sturdis.doctor.diagnosis import OTHERWISE
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
-from sturdis.doctor.judge.advice import in_code
 from sturdis.doctor.logs.kinds import Remedy
 
 UNKNOWN = "unknown"
@@ -116,7 +115,7 @@ class Library(NamedTuple):
             steps.append(remedy.do)
             for option in (options()[name] for name in remedy.options):
                 steps += self._option_steps(option)
-            steps.append(in_code(remedy.code) if remedy.code and self.client != "n8n" else "")
+            steps.append(remedy.code if remedy.code and self.client != "n8n" else "")
         return list(dict.fromkeys(filter(None, steps)))
 
     def change(self, *names: str) -> str:
@@ -136,7 +135,7 @@ class Library(NamedTuple):
             steps.append(f"if this is n8n, {option.environment['n8n']}")
         if self.client != "n8n" and (code := self._worded(option.code)):
             is_assumed = self.client == UNKNOWN and "ioredis" in option.code
-            steps.append(in_code(f"if they use ioredis, {code}" if is_assumed else code))
+            steps.append(f"if they use ioredis, {code}" if is_assumed else code)
         return steps
 
     def _worded(self, texts: Mapping[str, str]) -> str:

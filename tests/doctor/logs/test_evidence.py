@@ -116,7 +116,7 @@ def test_evidence_selects_cause_and_advice(error, target, listed, left_out):
 )
 def test_code_changes_name_the_clients_options(package, option):
     (finding,) = found(f"{RESET}\n    at x (/app/node_modules/{package}/a.js:1:1)")
-    assert option in finding.do.partition("with a change of code: ")[2]
+    assert option in finding.do
 
 
 def test_n8n_gets_variables_and_no_code():

@@ -156,7 +156,10 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     optional: list[Entry | str] = [_line(group[0].severity.value, group) for group in others]
     optional += _facts(result, told)
     optional += _gaps(result) if result.jobs_now != "unknown" else ()
-    optional += () if present else _notes(result)
+    if result.coverage is None and not result.is_wrong_now:  # a folder's notes warn of a loss
+        lines += map(findings.entry, _notes(result))
+    elif not present:
+        optional += _notes(result)
     last = _summary(result, f"{result.counts}; --verbose shows all")
     used = "\n\n".join(("answer", *accounts, "\n".join((*lines, last)))).count("\n") + 1
     room = (INCIDENT_LINES if present else HEALTHY_LINES) - used

@@ -8,7 +8,7 @@ from sturdis.bullmq.queues import unfinished
 from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
-from sturdis.doctor.judge.advice import in_code, queue_task
+from sturdis.doctor.judge.advice import queue_task
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.report import Severity
 
@@ -67,7 +67,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         evidence,
         "A queue's keys stay after close(). An application that opens a queue for each order, user "
         "or request fills the memory with them.",
-        "\n".join((*steps, in_code(ONE_QUEUE))),
+        "\n".join((*steps, ONE_QUEUE)),
     )
 
 
@@ -79,5 +79,5 @@ def without_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis
     return replace(
         diagnosis,
         why=f"{diagnosis.why} These look like the id counters that abandoned queues of Bull leave.",
-        do=f"if they are, {NO_EXPIRY}\n{in_code(ONE_QUEUE)}",
+        do=f"if they are, {NO_EXPIRY}\n{ONE_QUEUE}",
     )

@@ -55,11 +55,6 @@ def jobs_are(count: int) -> str:
     return "1 job is" if count == 1 else f"{count} jobs are"
 
 
-def in_code(step: str) -> str:
-    """Label a step of advice as needing a change to the application's code."""
-    return f"with a change of code: {step}"
-
-
 def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
     """Return the diagnosis of an error that has stopped, which ranks below present problems."""
     return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)

@@ -10,11 +10,11 @@ from statistics import median
 
 from sturdis import replies
 from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
-from sturdis.doctor.clients import UNKNOWN, of_connections
+from sturdis.doctor.clients import Library, of_connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge.advice import in_code, some
+from sturdis.doctor.judge.advice import some
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -95,20 +95,8 @@ BLOCKS_FOR = (
 )
 
 
-_READ_TIMEOUTS = {
-    "ioredis": "socketTimeout",
-    "node-redis": "socket.socketTimeout",
-    "python": "socket_timeout",
-    UNKNOWN: "the client's read timeout (socketTimeout in ioredis)",
-}
-_COMMAND_TIMEOUTS = {
-    "ioredis": "commandTimeout",
-    UNKNOWN: "the timeout for commands (commandTimeout in ioredis)",
-}
-
-
 def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
-    option = _READ_TIMEOUTS.get(of_connections(workers), "the client's read or idle timeout")
+    library = Library(of_connections(workers))
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
@@ -118,13 +106,12 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
         f"{lasting(seconds)} after the last time; their other connections stay",
         f"{BLOCKS_FOR} A shorter read timeout, of the client or of a proxy, takes "
         "that for a dead connection. The worker logs an error each time, and may fetch jobs late.",
-        "if there is a proxy, raise its timeout to 30 s and above drainDelay\n"
-        + in_code(f"raise {option} likewise; then restart the workers"),
+        f"{library.change('socket_timeout')}\nif there is a proxy, raise its timeout likewise",
     )
 
 
 def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
-    option = _COMMAND_TIMEOUTS.get(of_connections(workers), "the timeout for commands")
+    library = Library(of_connections(workers))
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
@@ -133,10 +120,7 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
         "have sent further commands while their read is still blocked",
         f"{BLOCKS_FOR} With a shorter timeout for commands it logs an error and reads again. "
         "The abandoned read takes the signal for the next job, which then starts late.",
-        in_code(
-            f"remove {option} from the workers' connection, or raise it to 30 s and above "
-            "drainDelay; then restart the workers"
-        ),
+        library.change("command_timeout"),
     )
 
 

@@ -11,7 +11,6 @@ from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Job
-from sturdis.doctor.judge.advice import in_code
 
 BY_KIND = {
     Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
@@ -41,8 +40,7 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
         found,
         why=f"BullMQ {release}, which last opened the queue, has a defect that leaves this: "
         f"{named}. {found.why}",
-        do=f"{found.do}\n"
-        + in_code(f"upgrade BullMQ to {better} or newer, or it may happen again"),
+        do=f"{found.do}\nupgrade BullMQ to {better} or newer, or it may happen again",
     )
 
 

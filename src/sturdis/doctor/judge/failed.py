@@ -15,6 +15,8 @@ from sturdis.units import counted, lasting, listed
 QUEUES_SHOWN = 3
 """Maximum number of queues whose errors are shown. Further queues are only named."""
 
+GROUPS_SHOWN = 3
+
 
 def notes(
     queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
@@ -61,7 +63,8 @@ def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Command
     share = outcomes.failure_share(queue)
     if share and share.last < outcomes.HOUR:
         head += f"; {share.failed:,} of the last {share.finished:,} jobs failed"
-    return "\n".join((f"{queue.name}: {head}", *outcomes.group_lines(queue, groups, commands)))
+    lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
+    return "\n".join((f"{queue.name}: {head}", *lines))
 
 
 def _hides_outcomes(queue: QueueSamples) -> bool:

@@ -9,7 +9,7 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History, Job
 from sturdis.doctor.judge import memory
-from sturdis.doctor.judge.advice import in_code, jobs_are, on_key, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import jobs_are, on_key, possible, queue_task, since, some
 from sturdis.doctor.judge.workers import CHECK_SECONDS, CLOCK_SECONDS, NOT_NOW, RECONNECT_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -123,7 +123,7 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
     if queue.after.major <= 1:
         why += ", or are of BullMQ 1, where only a QueueScheduler checks"
         do += "; with BullMQ 1, run a QueueScheduler"
-    return f"{why}.", in_code(do)
+    return f"{why}.", do
 
 
 def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
@@ -201,7 +201,7 @@ def _postponed(
         f"{years:.0f} years or later: {some(job.id for job in jobs)}",
         "delay is in milliseconds from now. A timestamp in its place adds the time since 1970; "
         "jobs that are parked until they are promoted look the same.",
-        f"{promote}    runs the first one now\n{in_code(fix)}",
+        f"{promote}    runs the first one now\n{fix}",
         since=since(activity, max(job.added or 0 for job in jobs) or None),
     )
 
@@ -242,5 +242,5 @@ def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iter
         f"{printable(first.id)} one of {lasting(first.expiry or 0)}",
         "BullMQ sets none, so another client did. Such a job loses its data, and its id stays.",
         f"{on_key(commands, queue.queue, 'persist', first.id)}    keeps that job\n"
-        + in_code("use removeOnComplete and removeOnFail instead of EXPIRE"),
+        "use removeOnComplete and removeOnFail instead of EXPIRE",
     )

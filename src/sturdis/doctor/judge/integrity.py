@@ -12,7 +12,6 @@ from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.history import is_scheduled
 from sturdis.doctor.judge.advice import (
     SHOWN,
-    in_code,
     in_database,
     possible,
     queue_task,
@@ -104,7 +103,7 @@ def with_causes(
     )
     why = f"{finding.why} {possible(cause for applies, cause in causes if applies)}"
     # This step comes first because Bull would drop the repaired jobs again.
-    first = in_code("remove bounceBack from the limiter if it is set; then:\n") if bounces else ""
+    first = "remove bounceBack from the limiter if it is set; then:\n" if bounces else ""
     return replace(finding, why=why, do=first + finding.do)
 
 
@@ -141,7 +140,7 @@ def blocked_schedulers(
     release = queue.after.release if queue.after.major else ""
     for defect in releases.with_symptom(release, releases.Symptom.UNLISTED_NEXT_JOB):
         why += f" BullMQ {release} has a defect: {defect.what} ({defect.reference})."
-        do += "\n" + in_code(f"upgrade BullMQ to {defect.better} or newer, or it may happen again")
+        do += f"\nupgrade BullMQ to {defect.better} or newer, or it may happen again"
     evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
     evidence += f"; unfinished and in no state: {listed(jobs, SHOWN)}"
     name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
@@ -157,10 +156,8 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
             why=f"{finding.why} A scheduler adds it while the previous job runs, so with a "
             "deduplication id it is dropped.",
             do=f"{finding.do}\n"
-            + in_code(
-                "remove deduplication from the scheduler's job options and upsert it again, or it "
-                "stops again"
-            ),
+            "remove deduplication from the scheduler's job options and upsert it again, or it "
+            "stops again",
         )
     if queue.after.legacy:
         # A repair needs its last job, which is usually gone.

@@ -27,7 +27,7 @@ from sturdis.doctor.judge import (
     waiting,
     workers,
 )
-from sturdis.doctor.judge.advice import SHOWN, in_code, on_key, possible, queue_task, some
+from sturdis.doctor.judge.advice import SHOWN, on_key, possible, queue_task, some
 from sturdis.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.facts import Unseen
 from sturdis.precautions import RESTORE_FIRST
@@ -71,10 +71,9 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
         and not activity.queues
     ):
         return "compare the address with the application's: this server has no queue", logs
-    shared = workers.sharing(activity, commands) if isinstance(activity, ServerActivity) else ()
     return (
-        *shared,
         logs,
+        f"{commands.sturdis('queues show', 'QUEUE')}    shows whose workers take its jobs",
         f"{commands.sturdis('queues show', 'QUEUE', 'JOB')}    says where one job is, and why",
     )
 
@@ -370,10 +369,8 @@ def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
         f"{queue.name}: {len(queue.after.legacy)}: "
         + ", ".join(map(printable, queue.after.legacy[:2])),
         "BullMQ 6 refuses them (Legacy repeatable job metadata is not supported).",
-        in_code(
-            "with BullMQ 5, before you switch to 6: queue.upsertJobScheduler for each, then "
-            "queue.removeRepeatableByKey",
-        ),
+        "with BullMQ 5, before you switch to 6: queue.upsertJobScheduler for each, then "
+        "queue.removeRepeatableByKey",
     )
 
 
@@ -435,7 +432,7 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         f"{ended} connections were closed and reopened within {activity.seconds:.1f} s",
         "An application creates a Queue per request, a probe runs without a pause, or workers keep "
         "losing their connection. Each connection costs a handshake, and over TLS much more.",
-        f"{in_code('create one Queue and keep it')}\n"
+        "create one Queue and keep it\n"
         f"{commands.redis('client', 'list')}    shows new ones with age=0",
     )
 
@@ -467,8 +464,8 @@ def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
             f"idle for {LEAK_IDLE} s",
             "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue per request and never closes it.",
-            f"restart that application: {limit} would disconnect workers too\n"
-            + in_code("create one Queue and keep it"),
+            "create one Queue and keep it\n"
+            f"until then, restart that application: {limit} would disconnect workers too",
         )
 
 
@@ -505,5 +502,5 @@ def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnos
         "client without CLIENT SETNAME, or an ACL that forbids it leaves them unnamed, and nobody "
         "can see whether a queue has workers.",
         f"{commands.redis('client', 'list')}    shows where they come from; if an ACL applies "
-        "to them, allow +client|setname\n" + in_code("let the library open its own connections"),
+        "to them, allow +client|setname\nlet the library open its own connections",
     )

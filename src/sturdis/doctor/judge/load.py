@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from sturdis import replies
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import Diagnosis
+from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
-from sturdis.doctor.judge.advice import as_history, in_code, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import as_history, possible, queue_task, since, some
 from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
@@ -65,7 +65,7 @@ FEATURES: Sequence[Feature] = (
     Feature(
         ("keys",), (),
         "KEYS reads every key of the server, jobs included. Dashboards and caches call it.",
-        "let that client use SCAN, or give it the names of the queues",
+        "let that client use SCAN, give it the names of the queues, or stop it",
     ),
     Feature(
         ("client|list",), (),
@@ -195,11 +195,8 @@ def _limiter_load(
         evidence,
         "This limiter does not stop the workers. They fetch every waiting job as fast as they can, "
         "only to delay it, and all workers are told of each one.",
-        "run no more workers than the allowed rate needs: the others only add load\n"
-        + in_code(
-            "add jobs in smaller batches, or move to BullMQ 3 or newer, whose limiter leaves them "
-            "waiting"
-        ),
+        "add jobs in smaller batches, or move to BullMQ 3 or newer, whose limiter lets them wait\n"
+        "run no more workers than the allowed rate needs: the others only add load",
     ).about(queue.queue)
 
 
@@ -244,8 +241,8 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         f"{rate:.0f} fetches a second found no job, and the server used {cpu_share(load):.0%} of a "
         f"core; the workers of {some(map(str, restless)) or 'some queue'} never wait for a second",
         f"An idle worker should ask every 5 s: a new job wakes it at once. {possible(causes)}",
-        "synchronize the workers' clocks, and run the same release everywhere\n"
-        + in_code("remove drainDelay, or set it to 5 or more"),
+        f"remove drainDelay, or set it to 5 or more\n{OTHERWISE}\n"
+        "synchronize the workers' clocks, and run the same release everywhere",
     )
     return diagnosis.about(restless[0]) if len(restless) == 1 else diagnosis
 
@@ -300,15 +297,13 @@ def _diagnosis(
     what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
 ) -> Diagnosis:
     why = f"{feature.why} Meanwhile all other clients wait, and their locks may expire."
-    do = in_code(feature.do)
+    do = feature.do
     if "waiting" in feature.states and feature is not SCRIPT:
-        do = f"run more workers until the backlog is short: the cost grows with it\n{do}"
-    elif "keys" in feature.commands:
-        do = f"stop that client, or give it another server\n{do}"
-    if queue is None:
-        return Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
-    do = f"{queue_task(commands, 'show', queue)}    shows how long its lists are\n{do}"
-    return Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do).about(queue)
+        do += "\nrun more workers until the backlog is short: the cost grows with it"
+    if queue is not None:
+        do += f"\n{queue_task(commands, 'show', queue)}    shows how long its lists are"
+    diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
+    return diagnosis if queue is None else diagnosis.about(queue)
 
 
 def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:

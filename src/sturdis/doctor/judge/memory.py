@@ -11,7 +11,7 @@ from sturdis.doctor.clients import of_connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import ServerActivity
 from sturdis.doctor.judge import abandoned
-from sturdis.doctor.judge.advice import in_code, queue_task
+from sturdis.doctor.judge.advice import queue_task
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
 from sturdis.units import human_bytes
@@ -173,13 +173,13 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     if share.kind in RETENTION:
         queues = activity.seen_queues
         if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
-            yield in_code(f"give the jobs {RETENTION[share.kind]}: {most}, {again}")
+            yield f"give the jobs {RETENTION[share.kind]}: {most}, {again}"
         else:
-            yield in_code(f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}")
+            yield f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}"
     elif share.kind == "events" and of_connections(activity.script_clients) == "python":
-        yield in_code(f"return small results from jobs, or call queue.trimEvents({most}), {again}")
+        yield f"return small results from jobs, or call queue.trimEvents({most}), {again}"
     elif share.kind == "events":
-        yield in_code(
+        yield (
             "return small results from jobs, or give every Queue streams: {events: {maxLen: "
             f"{most}}}}}, {again}"
         )

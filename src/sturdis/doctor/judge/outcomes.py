@@ -13,7 +13,7 @@ from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
 from sturdis.doctor.history import LOCK_ERRORS, History, is_scheduled
-from sturdis.doctor.judge.advice import as_history, in_code, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import as_history, possible, queue_task, since, some
 from sturdis.doctor.judge.held import SAME_TIME_SECONDS
 from sturdis.doctor.logs import kinds
 from sturdis.doctor.logs.evidence import likely_causes
@@ -39,8 +39,6 @@ STALLED = "job stalled more than allowable limit"
 NO_HANDLER = "Missing process handler for job type"
 
 
-GROUPS_SHOWN = 3
-
 MIN_PUBLISHED_FAILURES = 5
 """Minimum number of failures on Bull's Pub/Sub channels for a meaningful failure rate."""
 
@@ -60,10 +58,8 @@ KNOWN_ERRORS: Sequence[KnownError] = (
         NO_HANDLER,
         "Bull gives a job to any process that handles the queue, and fails it there if that one "
         "has no handler for the job's name.",
-        in_code(
-            "call queue.process for every job name, or for '*', in every process that handles the "
-            "queue; give another deployment on this Redis its own database"
-        ),
+        "call queue.process for every job name, or for '*', in every process that handles the "
+        "queue; give another deployment on this Redis its own database",
     ),
     KnownError(
         "Unexpected exit code",
@@ -74,18 +70,18 @@ KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
         "No function is exported in processor file",
         "The file of a sandboxed processor does not export the processor.",
-        in_code("export it as module.exports, or as the default export"),
+        "export it as module.exports, or as the default export",
     ),
     KnownError(
         "job started more than allowable limit",
         "Workers fetched these jobs more often than maxStartedAttempts allows: each stall, rate "
         "limit and moveToDelayed counts.",
-        in_code("raise maxStartedAttempts, or put jobs back less often"),
+        "raise maxStartedAttempts, or put jobs back less often",
     ),
     KnownError(
         "Promise timed out",
         "The jobs ran longer than their timeout option. Bull fails them, but does not stop them.",
-        in_code("raise the timeout, or find what the jobs wait for"),
+        "raise the timeout, or find what the jobs wait for",
     ),
 )
 
@@ -198,18 +194,18 @@ def _has_custom_ids(queue: QueueSamples) -> bool:
 
 
 def group_lines(
-    queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands
+    queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands, shown: int = 1
 ) -> Iterator[str]:
     """Yield lines for the first error groups, their retry commands, and the number omitted."""
     kept = {group.signature: group.jobs for group in kept_groups(queue)}
-    for group in groups[:GROUPS_SHOWN]:
+    for group in groups[:shown]:
         # An error is the application's text, so it never shares a line with a command.
         yield str(group)
         if group.signature in kept:
             yield queue_task(commands, "retry", queue.queue, "--signature", group.signature)
         elif kept:
             yield "these are not kept, so only their producer can add them again"
-    if others := groups[GROUPS_SHOWN:]:
+    if others := groups[shown:]:
         yield left_out(others)
         if kept:
             yield f"{queue_task(commands, 'show', queue.queue)}    shows more"
@@ -346,8 +342,7 @@ def _known(
                 Severity.SERIOUS,
                 "the queue's library fails jobs",
                 f"{queue.name}: {len(matching)} recent jobs failed, the last one "
-                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}\n"
-                + completed_since(queue.history or History(), matching[0].age),
+                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
                 known.why + detail,
                 f"{known.do}\n{_retry_sign(queue, known.sign, commands)}",
                 since=since(activity, matching[-1].age),
@@ -400,17 +395,14 @@ def _failing(
         f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
     )
     history, last = queue.history or History(), failures[0].age if failures else share.last
-    evidence += f"\n{completed_since(history, last)}"
     if not queue.after.counts.get("failed"):
-        errors = group_lines(queue, recent, commands) if len(recent) > 1 else ()
+        errors = group_lines(queue, recent, commands, shown=2) if len(recent) > 1 else ()
         do = "\n".join((f"remove the cause; {retry_advice(queue, commands)}", *errors))
     else:
-        find = queue_task(commands, "find", queue.queue, "--state", "failed")
         # An old group may be larger than the one that fails now.
         groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
-        retry = _retry_groups(queue, groups, commands)
-        do = f"{find}    shows them with their errors; remove the cause\n{retry}"
-    why = "They have used up their attempts, and are not processed again by themselves."
+        do = f"remove the cause of the error\n{_retry_groups(queue, groups, commands)}"
+    why = "They have used up their attempts, and do not run again by themselves."
     began = since(activity, failures[-1].age if failures else None)
     finding = Diagnosis(
         "jobs.failing", Severity.CRITICAL, "most jobs fail", evidence, why, do, since=began
@@ -493,7 +485,7 @@ def _looping(
             f"{evidence}; {queue.after.waiting} jobs are waiting",
             "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
             "job returns to the head of the queue.",
-            f"{in_code(fix)}\n{queue_task(commands, 'show', queue.queue, job)}    shows it",
+            f"{fix}\n{queue_task(commands, 'show', queue.queue, job)}    shows it",
             since=since(activity, first),
         )
 
@@ -530,10 +522,8 @@ def _ignored(
             "While a job with that jobId is kept, completed or failed, add() reports success and "
             "adds nothing.",
             f"if they are meant to run again:\n{free}\n"
-            + in_code(
-                "set removeOnComplete and removeOnFail to true, or use the deduplication option "
-                "instead of a jobId. Jobs that are kept already stay"
-            ),
+            "set removeOnComplete and removeOnFail to true, or use the deduplication option "
+            "instead of a jobId. Jobs that are kept already stay",
             since=since(activity, ignored[0].age),
             now=True,
         )
@@ -567,7 +557,7 @@ def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> I
             "removed, or ignored because a finished job is kept under the same jobId "
             f"({some(job.id for job in finished)}). If they are meant to run again, "
             f"{_free_ids(queue, commands)}\n"
-            + in_code("set removeOnComplete and removeOnFail to true")
+            "set removeOnComplete and removeOnFail to true"
         )
 
 

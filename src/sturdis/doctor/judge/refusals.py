@@ -9,7 +9,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Denial, ServerActivity
-from sturdis.doctor.judge.advice import as_history, in_code
+from sturdis.doctor.judge.advice import as_history
 from sturdis.doctor.judge.workers import NO_WORKER
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.precautions import RESTORE_FIRST
@@ -158,7 +158,7 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
             "; ".join(others),
             "Each is a job that was not added, fetched or completed, unless the client retries it."
             + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
-            in_code("connect with a cluster client, such as Redis.Cluster of ioredis")
+            "connect with a cluster client, such as Redis.Cluster of ioredis"
             if "MOVED" in rates
             else f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the clients' errors",
         )

@@ -9,7 +9,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.doctor.history import Event, History
-from sturdis.doctor.judge.advice import in_code, jobs_are, possible, queue_task, since, some
+from sturdis.doctor.judge.advice import jobs_are, possible, queue_task, since, some
 from sturdis.doctor.judge.waiting import RESTART, limit_option
 from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.replies import counted_memory
@@ -134,9 +134,7 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     is_growing = added > 0 and unfinished(queue.after.counts) > unfinished(queue.before.counts)
     if not added:
         evidence += "; no job was added between the samples"
-    do = (
-        f"more workers change nothing; {in_code('raise the max of the limiter, or add fewer jobs')}"
-    )
+    do = "raise the max of the limiter, or add fewer jobs: more workers change nothing"
     why = (
         "The limiter delays all jobs above its rate, one by one, so a large batch also takes the "
         "server's CPU until it has been moved."
@@ -163,7 +161,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
     history, samples = queue.history or History(), (queue.before, queue.after)
     limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
     more_workers = "run more workers, or raise their concurrency"
-    raise_limit = in_code(f"raise the rate limit ({limit_option(queue)})")
+    raise_limit = f"raise the rate limit ({limit_option(queue)})"
     is_counted = limits.used > 0 or any(sample.is_limited for sample in samples)
     # Workers that are the bottleneck always have a job.
     idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
@@ -176,7 +174,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
     if queue.is_at_concurrency:
         return (
             f"The queue's global concurrency of {limits.concurrency} is used up.",
-            in_code("raise it with queue.setGlobalConcurrency(): more workers change nothing"),
+            "raise it with queue.setGlobalConcurrency(): more workers change nothing",
         )
     capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), throughput)
     if is_counted:
@@ -245,8 +243,8 @@ def starved(
         f"{lasting_precisely(max(0, median(waits)))}",
         "Jobs without a priority go before all that have one, and then the lower number first. "
         "The others only run when none of those waits.",
-        in_code("give every job of the queue a priority, or use a queue of its own\n")
-        + f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
+        "give every job of the queue a priority, or use a queue of its own\n"
+        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
         since=since(activity, waited) if activity else None,
     )
 

@@ -7,7 +7,7 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import Limits
 from sturdis.doctor.judge import memory, workers
-from sturdis.doctor.judge.advice import in_code, jobs_are, on_key, queue_task, since
+from sturdis.doctor.judge.advice import jobs_are, on_key, queue_task, since
 from sturdis.doctor.judge.workers import CHECK_SECONDS, NOT_NOW, RECONNECT_SECONDS, WORKERS_SHOWN
 from sturdis.report import Severity
 from sturdis.units import lasting
@@ -88,7 +88,7 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
     held = min(pauses[-1].age, unserved) if pauses and unserved is not None else unserved
     by = queue.after.paused_by
     quoted = by.replace("`", "'")  # in backticks it is not wrapped, so it cannot start a line
-    close = in_code(f"call {'queue' if queue.after.is_of_bull else 'worker'}.close() there instead")
+    close = f"call {'queue' if queue.after.is_of_bull else 'worker'}.close() there instead"
     who = f"It was paused `{quoted}`" if by else "Somebody paused it"
     return Diagnosis(
         "queue.paused",
@@ -124,7 +124,7 @@ FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart the
 
 RESTART = (
     "If they hang, restart the workers: the jobs then stall, and run again unless they exceed "
-    "maxStalledCount (1 by default, 0 in n8n). Timeouts in the job need a change of code"
+    "maxStalledCount (1 by default, 0 in n8n). Give the job a timeout"
 )
 """Advice about active jobs that do not end."""
 
@@ -150,7 +150,7 @@ def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) ->
         "queue.setGlobalConcurrency() limits the active jobs of all workers together, so further "
         "workers change nothing. It is stored in Redis, and stays when the call is removed.",
         f"{_find_active(queue, commands)}    lists the active jobs. {RESTART}. If they are meant "
-        f"to take so long, {in_code('raise the limit, or call queue.removeGlobalConcurrency()')}",
+        "to take so long, raise the limit, or call queue.removeGlobalConcurrency()",
         since=since(activity, min(busy, queue.standstill.waited or busy)),
     )
 
@@ -161,7 +161,7 @@ def _find_active(queue: QueueSamples, commands: Commands) -> str:
 
 CALL_DONE = (
     "No completed job is seen, and Bull waits for done() if the processor has a second parameter, "
-    "even an async one; with a change of code: remove that parameter or call it"
+    "even an async one; remove that parameter or call it"
 )
 
 

@@ -12,7 +12,7 @@ from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.doctor.history import History
 from sturdis.doctor.judge import connections, memory
-from sturdis.doctor.judge.advice import SHOWN, in_code, jobs_are, possible, since, some
+from sturdis.doctor.judge.advice import SHOWN, jobs_are, possible, since, some
 from sturdis.doctor.judge.connections import POLL_SECONDS
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -155,7 +155,7 @@ def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
         f"{standstill(queue, activity)}; the queue has the delay stream of BullMQ 1",
         "In BullMQ 1 only a QueueScheduler moves delayed, repeatable, rate-limited and retried "
         "jobs on, and recovers stalled ones. Workers do that themselves from BullMQ 2.",
-        in_code("run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ"),
+        "run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ",
     )
 
 
@@ -209,10 +209,8 @@ def _other_keys(evidence: str, library: Library) -> Diagnosis:
         evidence,
         "The key that wakes this queue's workers is not empty, so a read of it would not block. "
         f"With {option}, a worker has other keys but the same name.",
-        in_code(
-            f"remove {option} from the workers' connection, and give workers and producers the "
-            "same prefix option; the jobs are intact"
-        ),
+        f"remove {option} from the workers' connection, and give workers and producers the "
+        "same prefix option; the jobs are intact",
     )
 
 
@@ -247,7 +245,7 @@ def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
 
 def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
     known = _defects(queue, activity)
-    return "\n" + in_code(f"upgrade BullMQ to {known[0].better} or newer") if known else ""
+    return f"\nupgrade BullMQ to {known[0].better} or newer" if known else ""
 
 
 def _follow(library: Library) -> str:
@@ -325,7 +323,7 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     causes = list(_idle_causes(queue, activity))
     do = "restart the workers"
     if causes[0] == NEVER_RUN:
-        do = f"{in_code('call worker.run(), or remove autorun: false')}\n{OTHERWISE}\n{do}"
+        do = f"call worker.run(), or remove autorun: false\n{OTHERWISE}\n{do}"
     if ONLY_PRODUCERS in causes:
         do += ", or start them"
     elif workers and not queue.after.is_of_bull:
@@ -335,7 +333,7 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         do += f"; or only make them reconnect: {'; '.join(kills)}"
     do += _upgrade(queue, activity)
     if queue.after.is_of_bull:
-        do += "\n" + in_code("remove lazyConnect, and give bclient a connection of its own")
+        do += "\nremove lazyConnect, and give bclient a connection of its own"
     evidence = (
         _connections(workers)
         if workers
@@ -496,28 +494,6 @@ def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> 
             f"{name}{more}: two workers of one host share the jobs, connected for "
             f"{lasting(old.age or 0)} ({old.address}) and {lasting(new.age or 0)}; if jobs "
             "complete without reaching your code, end the one that is not meant"
-        )
-
-
-def sharing(activity: ServerActivity, commands: Commands) -> Iterator[str]:
-    """Yield advice to check for unintended workers on the queue with the most workers.
-
-    Another deployment's worker looks like any other, so only the user can tell.
-    """
-    queues = activity.seen_queues
-    hosts = {
-        queue.name: [
-            worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched
-        ]
-        for queue in queues
-        if queue.after.counter
-    }
-    name = max(sorted(hosts), key=lambda candidate: len(hosts[candidate]), default=None)
-    if name is not None and len(hosts[name]) > 1:
-        yield (
-            f"if jobs complete without reaching your code, count your workers: {name} has "
-            f"{len(hosts[name])}, at {some(set(hosts[name]))}. End any other, or give each "
-            f"deployment its own prefix; {commands.redis('client', 'list')}    shows them"
         )
 
 
