@@ -16,7 +16,6 @@ from sturdis.archive.stream.primary import lost_master
 from sturdis.bullmq import expectations
 from sturdis.bullmq.expectations import Expectations
 from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, ranked
-from sturdis.doctor.observe.routine import is_repeating
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.manifests import Manifest
@@ -38,19 +37,25 @@ SHOWN_LOSSES = 3
 
 
 def with_archive(
-    found: Diagnoses, server: Reached, store: str | None = None, expect: Sequence[str] = ()
+    found: Diagnoses,
+    server: Reached,
+    store: str | None = None,
+    expect: Sequence[str] = (),
+    *,
+    repeats: bool = False,
 ) -> Diagnoses:
     """Add the backup's status to the diagnoses.
 
     The store is `store`, or else the one that `up` uses. Without either, only INFO is checked.
+    `repeats` is true in a round of `watch`, whose cost must be bounded.
     """
     up = None if store else server.running
     address = store or (up.archive if up else "")
     with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
         try:
             if address:
-                return _with_store(found, server, address, expectations.parse(expect))
-            return _with_info(found, server)
+                return _with_store(found, server, address, expect, repeats=repeats)
+            return _with_info(found, server, repeats=repeats)
         except SturdisError as error:
             return _with_unseen(found, error.why)
 
@@ -77,12 +82,13 @@ def with_deployed_archive(
 
 
 def _with_store(
-    diagnoses: Diagnoses, server: Reached, address: str, expected: Expectations
+    diagnoses: Diagnoses, server: Reached, address: str, expect: Sequence[str], *, repeats: bool
 ) -> Diagnoses:
+    expected = expectations.parse(expect)
     key_files = server.running.key_files if server.running else ()
     try:
         backup = open_backup(address, key_files)
-        result = backup.status(server, use="routine" if is_repeating() else "check")
+        result = backup.status(server, use="routine" if repeats else "check")
     except ArchiveError as error:
         if error.code == "archive.key":
             raise  # nothing is known of the archive
@@ -113,7 +119,7 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     return _with_notes(found, *(f"the backup: {note}" for note in notes))
 
 
-def _with_info(diagnoses: Diagnoses, server: Reached) -> Diagnoses:
+def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
     advice = Advice.of("STORE", server)
     if server.kind == "cluster":  # only exports can back it up, and INFO does not show them
         return _with_notes(diagnoses, _no_backup(server, advice))
@@ -122,7 +128,7 @@ def _with_info(diagnoses: Diagnoses, server: Reached) -> Diagnoses:
         if problems:
             faults = [Fault("behind", problem) for problem in problems]
             return _with_finding(diagnoses, _not_current(faults, advice))
-        if is_repeating():  # `watch` has no use for notes
+        if repeats:  # `watch` has no use for notes
             return diagnoses
         if problems is None and not status.count_archivers(link):
             return _with_notes(diagnoses, _no_backup(server, advice))

@@ -13,6 +13,7 @@ from sturdis.doctor.diagnosis import Diagnoses, ranked
 from sturdis.doctor.facts import ServerActivity
 from sturdis.doctor.judge.server import RunningServer
 from sturdis.doctor.observe import server as observe_server
+from sturdis.doctor.observe.routine import Routine
 from sturdis.errors import AccessError, DataError, TargetError
 from sturdis.facts import Unseen
 from sturdis.reach.reached import Reached
@@ -30,7 +31,9 @@ AT_ONCE = 16
 Result = TypeVar("Result")
 
 
-def observe(cluster: Reached, *, has_spec: bool) -> tuple[list[RunningServer], dict[str, str]]:
+def observe(
+    cluster: Reached, *, has_spec: bool, routine: Routine | None = None
+) -> tuple[list[RunningServer], dict[str, str]]:
     """Sample every master; return them, and why each other part of the cluster was not reached.
 
     Raises:
@@ -41,7 +44,9 @@ def observe(cluster: Reached, *, has_spec: bool) -> tuple[list[RunningServer], d
 
     def sample(master: Address) -> RunningServer | AccessError | TargetError:
         try:
-            return observe_server.observe(_as_node(cluster, master), has_spec=has_spec)
+            return observe_server.observe(
+                _as_node(cluster, master), has_spec=has_spec, routine=routine
+            )
         except (AccessError, TargetError) as error:
             return error
 

@@ -8,7 +8,6 @@ every queue in full.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from sturdis.bullmq import queues as bullmq
@@ -180,13 +179,3 @@ class KnownQueues:
             node = self._nodes.setdefault(address if is_node else "", KnownOnNode(is_node=is_node))
             self._by_address[address] = node
         return self._by_address[address]
-
-
-KNOWN: ContextVar[KnownQueues | None] = ContextVar("known_queues", default=None)
-"""While it is set, searches of a single node build on the earlier ones."""
-
-
-def known_on(link: Link) -> KnownOnNode | None:
-    """Return the cache of earlier searches on a master; None if no cache is active."""
-    known = KNOWN.get()
-    return known.on(link) if known else None

@@ -21,7 +21,7 @@ from sturdis.errors import TargetError
 from sturdis.facts import Unseen
 from sturdis.redis import known_queues, queues
 from sturdis.redis.client import KEYS_A_STEP, Link, RefusedError, info
-from sturdis.redis.known_queues import KnownOnNode
+from sturdis.redis.known_queues import KnownOnNode, KnownQueues
 from sturdis.redis.masters import Masters
 from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
 from sturdis.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
@@ -77,6 +77,7 @@ def search_queues(
     late_ms: int = 0,
     one_node: bool = False,
     progress: Progress | None = None,
+    known: KnownQueues | None = None,
 ) -> QueueSearch:
     """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
 
@@ -88,17 +89,18 @@ def search_queues(
         late_ms: As for `queues.look`.
         one_node: The target is this node of a cluster alone.
         progress: Called with the coverage after each step of the scan.
+        known: Earlier searches to build on; only used with `one_node`.
 
     Raises:
         RefusedError: The user may not list or read keys.
         TargetError: The server does not answer. A master of several is a gap in the coverage.
     """
-    known = known_queues.known_on(link) if one_node else None
-    if known and (glanced := _glance(link, known)):
+    cache = known.on(link) if known and one_node else None
+    if known and cache and not known.is_survey and (glanced := _glance(link, cache, known.late_ms)):
         return glanced
     with Masters(link, one_node=one_node) as masters:
-        if known:
-            name_search = _search_again(masters, known, min(sample, known_queues.SAMPLE), seconds)
+        if cache:
+            name_search = _search_again(masters, cache, min(sample, known_queues.SAMPLE), seconds)
         else:
             name_search = search_names(masters, sample=sample, seconds=seconds, progress=progress)
         deadline = time.monotonic() + look_seconds
@@ -108,16 +110,15 @@ def search_queues(
         )
         unread = sum(len(database.left_out) for database in databases)
         coverage = updated(name_search.coverage, masters, unread=unread)
-        if known:
-            known.remember(databases)
-            known.is_complete = coverage.is_complete
+        if cache:
+            cache.remember(databases)
+            cache.is_complete = coverage.is_complete
         return QueueSearch(databases, coverage)
 
 
-def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
+def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
     """Return this round's cheap re-read of known queues; None if a full search is needed."""
-    memory = known_queues.KNOWN.get()
-    if memory is None or memory.is_survey or not known.is_complete:
+    if not known.is_complete:
         return None
     if known.latest is None:
         known.is_complete = False  # until the glance has succeeded
@@ -127,7 +128,7 @@ def _glance(link: Link, known: KnownOnNode) -> QueueSearch | None:
         sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
         sizes_by_db.update(sizes.items())
         try:
-            latest = known.glance(link, sizes_by_db, memory.late_ms)
+            latest = known.glance(link, sizes_by_db, late_ms)
         except RefusedError:
             return None
         if any(database.searched < database.total for database in latest):

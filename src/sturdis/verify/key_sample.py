@@ -9,8 +9,9 @@ from sturdis import providers
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.facts import KeySample, Unseen, not_searched
-from sturdis.redis import client, known_queues, queues
+from sturdis.redis import client, queues
 from sturdis.redis.client import Link, ask
+from sturdis.redis.known_queues import KnownQueues
 from sturdis.redis.queues import FoundQueues
 from sturdis.redis.search import search_queues
 from sturdis.units import printable
@@ -38,20 +39,27 @@ class Keys(NamedTuple):
     coverage: Coverage
 
 
-def read_keys(link: Link, seconds: float = SEARCH_SECONDS) -> Keys:
-    """Find queues and sample keys, searching for at most `seconds`.
+def read_keys(
+    link: Link, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+) -> Keys:
+    """Find queues and sample keys, searching for at most `seconds` and building on `known`.
 
     In a Redis Cluster, only the node of `link` is searched.
     """
     sample = providers.sample_size(link.address, SAMPLE)
     search = client.seen(
         lambda: search_queues(
-            link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, one_node=True
+            link,
+            sample=sample,
+            seconds=seconds,
+            look_seconds=LOOK_SECONDS,
+            one_node=True,
+            known=known,
         )
     )
     if isinstance(search, Unseen):
         return Keys(search, search, not_searched(search))
-    cache = known_queues.known_on(link)
+    cache = known.on(link) if known else None
     if search.is_glance and cache and cache.key_sample is not None:
         estimated = [
             replace(queue, events_bytes=round(queue.events * cache.event_bytes.get(queue.queue, 0)))

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from sturdis.facts import NotVisible, Unseen
 from sturdis.redis.client import Link
-from sturdis.redis.known_queues import KnownOnNode, known_on
+from sturdis.redis.known_queues import KnownOnNode
 from sturdis.replies import ErrorReply, text, texts
 from sturdis.verify.checks import settings_to_read
 
@@ -12,13 +12,14 @@ TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
 """Prefixes of errors that come from the server's state, not from a policy of its provider."""
 
 
-def read_config(connection: Link) -> Mapping[str, str] | NotVisible | Unseen:
+def read_config(
+    connection: Link, cache: KnownOnNode | None = None
+) -> Mapping[str, str] | NotVisible | Unseen:
     """Return the settings that the checks need; `NotVisible` if the server shows none.
 
     Each is requested separately: managed servers answer for some, and decline others with an error
     or an empty reply.
     """
-    cache = known_on(connection)
     if cache and (config := _read_again(connection, cache)):
         return config
     names = settings_to_read()

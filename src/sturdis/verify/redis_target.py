@@ -36,7 +36,7 @@ from sturdis.metrics import http
 from sturdis.redis import client as redis_client
 from sturdis.redis import dragonfly, sentinels
 from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
-from sturdis.redis.known_queues import known_on
+from sturdis.redis.known_queues import KnownOnNode, KnownQueues
 from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
@@ -305,6 +305,7 @@ class RedisTarget:
         start_seconds: Longest wait for it to serve after a restart.
         watched_by: Its sentinels; None: not known.
         search_seconds: Longest search for queues.
+        known: What earlier rounds of `watch` found; None reads everything anew.
     """
 
     def __init__(
@@ -319,8 +320,10 @@ class RedisTarget:
         start_seconds: float = START_SECONDS,
         watched_by: Sentinels | None = None,
         search_seconds: float = SEARCH_SECONDS,
+        known: KnownQueues | None = None,
     ) -> None:
         self._search_seconds = search_seconds
+        self._known = known
         self._address = address
         self._watched_by = watched_by
         self._commands = commands
@@ -340,12 +343,14 @@ class RedisTarget:
         address = redis_client.admitted(self._address)
         with Link(address, life_seconds=LINK_SECONDS) as connection:
             ping, changes = _ping(connection), read_changes(connection)
-            config, info = read_config(connection), dragonfly.whole_info(connection)
+            cache = self._known.on(connection) if self._known else None
+            config, info = read_config(connection, cache), dragonfly.whole_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
             # Right after INFO, because the process is identified by its uptime.
-            host = _machine(connection, info, config, changes)
-            keys = read_keys(connection, self._search_seconds)  # before any key of this run exists
+            host = _machine(connection, info, config, changes, cache)
+            # Before any key of this run exists.
+            keys = read_keys(connection, self._search_seconds, self._known)
             slots = _slots(connection, info)
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
@@ -482,6 +487,7 @@ def _machine(
     info: Mapping[str, str] | Unseen,
     config: Mapping[str, str] | NotVisible | Unseen,
     changes: SettingChanges,
+    cache: KnownOnNode | None,
 ) -> Machine | NotVisible | Unseen:
     address = connection.address
     if not (address.path or address.host in LOOPBACK):
@@ -494,7 +500,7 @@ def _machine(
     if isinstance(host, NotVisible):
         return host
     config_file = info.get("config_file", "") if changes.made else ""
-    server, cache = (int(info["process_id"]), config_file), known_on(connection)
+    server = int(info["process_id"]), config_file
     by_server = cache.neighbours if cache else {}
     if server not in by_server:
         by_server[server] = find_neighbours(server[0], config, config_file, address)

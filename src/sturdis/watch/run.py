@@ -269,7 +269,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         try:
             with self._routine.round(is_survey=is_survey) as masters:
                 diagnoses = doctor(
-                    self._target.request, self._spec, store=settings.archive, expect=settings.expect
+                    self._target.request,
+                    self._spec,
+                    store=settings.archive,
+                    expect=settings.expect,
+                    routine=self._routine,
                 )
         except SturdisError as error:
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):

@@ -18,6 +18,7 @@ from sturdis.doctor.judge import nodes
 from sturdis.doctor.judge.nodes import TAINT, NamedNode
 from sturdis.doctor.observe import reachability
 from sturdis.doctor.observe import server as observe_server
+from sturdis.doctor.observe.routine import Routine
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.facts import ServerFacts, Unseen
 from sturdis.kubernetes import errors, logins, streams
@@ -191,7 +192,7 @@ class ClusterObserver:
                     answers=self._answers(pod),
                 )
 
-    def look(self) -> DeploymentFacts:
+    def look(self, routine: Routine | None = None) -> DeploymentFacts:
         """Collect all facts; what the user may not read is listed as unseen.
 
         Raises:
@@ -209,7 +210,7 @@ class ClusterObserver:
         if pod is None and owner is None and claim is None:
             kubernetes_pod.find_pod(self.cluster, place)  # raises cluster.no_pod
         is_up = pod is not None and not is_lost and _is_running(pod, place.container)
-        server, activity = self._server() if is_up else (NO_POD, NOT_SAMPLED)
+        server, activity = self._server(routine) if is_up else (NO_POD, NOT_SAMPLED)
         all_nodes = self._seen(NODE)
         facts = DeploymentFacts(
             target=f"{place.pod} in namespace {place.pod.namespace} of {self.cluster.name}",
@@ -291,13 +292,21 @@ class ClusterObserver:
         may_start_pod = bool(self._on_node)
         return reachability.answers(self.cluster, self.spec, pod, may_start_pod=may_start_pod)
 
-    def _server(self) -> tuple[ServerFacts | Unseen, ServerActivity | Unseen]:
+    def _server(
+        self, routine: Routine | None
+    ) -> tuple[ServerFacts | Unseen, ServerActivity | Unseen]:
         try:
             with ClusterTarget(
-                self.cluster, self.spec, self._password, read_only=True, serving=self._serving
+                self.cluster,
+                self.spec,
+                self._password,
+                read_only=True,
+                serving=self._serving,
+                known=routine.known if routine else None,
             ) as target:
                 facts = target.observe()
-                return facts, NOT_SAMPLED if isinstance(facts.info, Unseen) else _watched(target)
+                is_unseen = isinstance(facts.info, Unseen)
+                return facts, NOT_SAMPLED if is_unseen else _watched(target, routine)
         except ClusterError as error:
             return _refused(error), NOT_SAMPLED
 
@@ -336,10 +345,10 @@ def _refused(error: ClusterError) -> Unseen:
     return errors.because(error)
 
 
-def _watched(target: ClusterTarget) -> ServerActivity | Unseen:
+def _watched(target: ClusterTarget, routine: Routine | None) -> ServerActivity | Unseen:
     """Sample the server through the forwarded port."""
     try:
         with target.explained():
-            return observe_server.watch_server(target.address)
+            return observe_server.watch_server(target.address, routine=routine)
     except (ClusterError, TargetError, AccessError) as error:
         return errors.because(error)

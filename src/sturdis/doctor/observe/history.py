@@ -18,7 +18,6 @@ from sturdis.bullmq.keys import is_marker
 from sturdis.bullmq.queues import DELAY_UNIT, Queue, QueueSnapshot
 from sturdis.bullmq.signature import signature_id
 from sturdis.doctor.history import Event, History, Job, Limits, is_scheduled
-from sturdis.doctor.observe.routine import is_repeating
 from sturdis.jobs import lists
 from sturdis.local import clock
 from sturdis.redis.client import Link, NoRoomError, ask_each
@@ -78,7 +77,9 @@ class _Options(Struct, rename="camel"):
     remove_on_fail: object = None
 
 
-def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
+def read(
+    link: Link, found: Sequence[QueueSnapshot], *, repeats: bool = False
+) -> dict[Queue, History]:
     """Return the histories of as many queues as there is time and room for, in the given order.
 
     Raises:
@@ -93,11 +94,11 @@ def read(link: Link, found: Sequence[QueueSnapshot]) -> dict[Queue, History]:
             break
         batch = found[start : start + AT_ONCE]
         try:
-            histories.update(_read_some(link, batch, events, jobs))
+            histories.update(_read_some(link, batch, events, jobs, repeats=repeats))
         except NoRoomError:  # one large job must not hide the other queues
             for snapshot in batch:
                 with suppress(NoRoomError):
-                    histories.update(_read_some(link, [snapshot], events, jobs))
+                    histories.update(_read_some(link, [snapshot], events, jobs, repeats=repeats))
     return histories
 
 
@@ -123,7 +124,7 @@ def seconds_left(reply: Reply) -> float | None:
 
 
 def _read_some(
-    link: Link, snapshots: Sequence[QueueSnapshot], events: int, most_jobs: int
+    link: Link, snapshots: Sequence[QueueSnapshot], events: int, most_jobs: int, *, repeats: bool
 ) -> Iterator[tuple[Queue, History]]:
     names = [snapshot.queue for snapshot in snapshots]
     latest = dict(zip(names, newest(link, names, events), strict=True))
@@ -135,7 +136,7 @@ def _read_some(
     bare = []
     for snapshot, reply in zip(snapshots, replies, strict=True):
         history = _without_jobs(reply, latest.pop(snapshot.queue) or (), now_ms)
-        if is_repeating() and snapshot.waiting and snapshot.events > len(history.events):
+        if repeats and snapshot.waiting and snapshot.events > len(history.events):
             history = replace(history, events_added=extent(link, snapshot.queue).added)
         bare.append(history)
     ids = [_job_ids(reply, snapshot) for reply, snapshot in zip(replies, bare, strict=True)]

@@ -26,13 +26,13 @@ from sturdis.doctor.observe import history as observe_history
 from sturdis.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
 from sturdis.doctor.observe.history import seconds_left
 from sturdis.doctor.observe.outcomes import Listener, with_outcomes
-from sturdis.doctor.observe.routine import checks_all_keys, is_repeating
+from sturdis.doctor.observe.routine import Routine
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
 from sturdis.queues.check.run import Budget, can_measure, check
 from sturdis.redis import budget, events, queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each
-from sturdis.redis.known_queues import known_on
+from sturdis.redis.known_queues import KnownQueues
 from sturdis.redis.queues import FoundQueues
 from sturdis.redis.search import QueueSearch, search_queues
 from sturdis.replies import Command, Reply, count, text, texts
@@ -103,7 +103,9 @@ REPEATED = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
 """The key of a repeatable job before BullMQ 6: name, id, end, time zone, pattern or interval."""
 
 
-def search(link: Link, seconds: float = SEARCH_SECONDS) -> QueueSearch:
+def search(
+    link: Link, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+) -> QueueSearch:
     """Search the databases of one server for queues.
 
     Raises:
@@ -112,7 +114,7 @@ def search(link: Link, seconds: float = SEARCH_SECONDS) -> QueueSearch:
     sample = providers.sample_size(link.address, budget.page(link, SAMPLED))
     return search_queues(
         link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, late_ms=LATE_MS,
-        one_node=True,
+        one_node=True, known=known,
     )  # fmt: skip
 
 
@@ -122,22 +124,25 @@ def find_queues(link: Link) -> list[FoundQueues]:
 
 
 def check_sample(
-    link: Link, found: QueueSearch, names: Collection[Queue] | None = None
+    link: Link,
+    found: QueueSearch,
+    names: Collection[Queue] | None = None,
+    routine: Routine | None = None,
 ) -> tuple[KeyCheck | Unseen, Sequence[MemoryShare] | Unseen]:
     """Return what `queues check` finds in a sample of the keys, and what uses the memory.
 
     With `names`, only these queues are checked, and the memory is as it was last measured.
     """
-    known = known_on(link)
+    known = routine.known.on(link) if routine and routine.known else None
     shares = known.shares if known else ()
     if names is not None and not names:
         return KeyCheck(gaps=["no keys were checked"]), shares
     is_measured = names is None and can_measure(link)
     budget = CHECKED
-    if is_repeating():
+    if routine and routine.repeats:
         is_small = found.coverage.keys <= SMALL_SERVER
         budget = replace(CHECKED_AGAIN, keys=CHECKED.keys) if is_small else CHECKED_AGAIN
-    if checks_all_keys():
+    if routine and routine.checks_all_keys:
         budget = CHECKED_FULLY
     if providers.bills_commands(link.address):
         budget = CHECKED_IF_BILLED
@@ -183,11 +188,16 @@ def left_out(
 
 
 def watch_some(
-    link: Link, found: QueueSearch, names: Collection[Queue] | None, wait: Callable[[], None]
+    link: Link,
+    found: QueueSearch,
+    names: Collection[Queue] | None,
+    wait: Callable[[], None],
+    *,
+    repeats: bool = False,
 ) -> tuple[QueueSamples, ...]:
     """Sample the named queues, or all if `names` is None. The others keep their one snapshot."""
     if names is None:
-        return watch_queues(link, found.databases, wait)
+        return watch_queues(link, found.databases, wait, repeats=repeats)
     narrowed = (
         replace(
             database, queues=tuple(sample for sample in database.queues if sample.queue in names)
@@ -195,21 +205,21 @@ def watch_some(
         for database in found.databases
     )
     databases = [database for database in narrowed if database.queues]
-    examined = watch_queues(link, databases, wait) if databases else ()
+    examined = watch_queues(link, databases, wait, repeats=repeats) if databases else ()
     others = (QueueSample(**asdict(sample)) for sample in found.queues if sample.queue not in names)
     return *examined, *(QueueSamples(sample, sample, is_examined=False) for sample in others)
 
 
 def watch_queues(
-    link: Link, databases: Sequence[FoundQueues], wait: Callable[[], None]
+    link: Link, databases: Sequence[FoundQueues], wait: Callable[[], None], *, repeats: bool = False
 ) -> tuple[QueueSamples, ...]:
-    """Sample the queues before and after `wait`.
+    """Sample the queues before and after `wait`; `repeats` is as for `Routine`.
 
     A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
     worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
     """
     end = time.monotonic() + LATER_SECONDS
-    watches = [(database.db, _watch(link, database)) for database in databases]
+    watches = [(database.db, _watch(link, database, repeats=repeats)) for database in databases]
 
     def sample() -> Iterator[QueueSamples]:
         for db, watch in watches:
@@ -227,7 +237,7 @@ def watch_queues(
             samples = tuple(sample())
         return samples
 
-    if is_repeating():
+    if repeats:
         return settled()
     with Listener(
         link, [snapshot for database in databases for snapshot in database.queues]
@@ -238,7 +248,7 @@ def watch_queues(
     )
 
 
-def _watch(link: Link, database: FoundQueues) -> Iterator[Sequence[QueueSamples]]:
+def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequence[QueueSamples]]:
     """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
     # The search may be seconds old, and rates need the time between the samples.
@@ -258,7 +268,7 @@ def _watch(link: Link, database: FoundQueues) -> Iterator[Sequence[QueueSamples]
                 failures=failures.get(sampled.queue),
                 seconds=seconds.get(sampled.queue, 0.0),
             )
-            for sampled in _sample_again(link, before, jobs)
+            for sampled in _sample_again(link, before, jobs, repeats=repeats)
         ]
         yield [*settled, *samples]
         settled += [sampled for sampled in samples if not sampled.may_settle]
@@ -267,7 +277,11 @@ def _watch(link: Link, database: FoundQueues) -> Iterator[Sequence[QueueSamples]
 
 
 def _sample_again(
-    link: Link, before: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
+    link: Link,
+    before: Mapping[Queue, QueueSample],
+    jobs: Mapping[Queue, Sequence[str]],
+    *,
+    repeats: bool,
 ) -> list[QueueSamples]:
     """Sample the queues again. Jobs are checked only for the queues that are keys of `jobs`."""
     if not before:
@@ -283,7 +297,7 @@ def _sample_again(
         filter(_is_used, after.values()), key=lambda snapshot: -unfinished(snapshot.counts)
     )
     try:
-        histories = observe_history.read(link, used)
+        histories = observe_history.read(link, used, repeats=repeats)
     except RefusedError:  # `left_out` says so; the samples are still worth judging
         histories = {}
     sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Protocol
 
 from msgspec import Struct
@@ -14,7 +13,7 @@ from sturdis.doctor.history import LOCK_ERRORS
 from sturdis.doctor.judge import outcomes
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link
-from sturdis.redis.known_queues import KNOWN, KnownQueues
+from sturdis.redis.known_queues import KnownQueues
 
 WITHHELD = "[error text withheld]"
 
@@ -66,47 +65,25 @@ class Routine:
         self.repeats, self.guide = repeats, guide
         self.checks_all_keys = False
         """Whether the next round checks as many keys as there is time for, not a sample."""
+        self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
+        self.samples: list[ServerActivity] = []
         self._error_texts = error_texts
-        self._known = KnownQueues(1000 * OVERDUE_SECONDS)
-        self._samples: list[ServerActivity] = []
 
     @contextmanager
     def round(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
-        """Apply this state to `doctor` within the block; yield a list that collects its samples.
+        """Enclose one call of `doctor` with this routine; yield a list that collects its samples.
 
         Args:
             is_survey: Whether to sample the keys and to examine every queue.
         """
-        self._known.begin_round(is_survey=is_survey or self.checks_all_keys)
-        self._samples = []
-        tokens = ROUTINE.set(self), KNOWN.set(self._known if self.repeats else None)
+        if self.known:
+            self.known.begin_round(is_survey=is_survey or self.checks_all_keys)
         redaction = REDACTION.set(str if self._error_texts else _of_library)
         try:
-            yield self._samples
+            yield self.samples
         finally:
-            ROUTINE.reset(tokens[0])
-            KNOWN.reset(tokens[1])
             REDACTION.reset(redaction)
-            self._samples = []
-
-    def keep(self, activity: ServerActivity) -> None:
-        """Record a master's sample."""
-        self._samples.append(activity)
-
-
-ROUTINE: ContextVar[Routine | None] = ContextVar("routine", default=None)
-
-
-def is_repeating() -> bool:
-    """Return whether `doctor` runs as a round of `watch`, so that its cost must be bounded."""
-    routine = ROUTINE.get()
-    return routine is not None and routine.repeats
-
-
-def checks_all_keys() -> bool:
-    """Return whether this examination has been asked to check every key."""
-    routine = ROUTINE.get()
-    return routine is not None and routine.checks_all_keys
+            self.samples = []
 
 
 def _of_library(error: str) -> str:

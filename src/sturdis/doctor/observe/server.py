@@ -29,7 +29,7 @@ from sturdis.doctor.judge.server import RunningServer
 from sturdis.doctor.observe import activity as observe_activity
 from sturdis.doctor.observe import files as observe_files
 from sturdis.doctor.observe import queues as observe_queues
-from sturdis.doctor.observe.routine import ROUTINE, Glance, is_repeating
+from sturdis.doctor.observe.routine import Glance, Routine
 from sturdis.errors import TargetError
 from sturdis.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.local import clock, data_folder, process
@@ -54,6 +54,7 @@ def watch_server(
     *,
     seconds: float = SECONDS,
     turns: Callable[[], int | None] = lambda: None,
+    routine: Routine | None = None,
 ) -> ServerActivity | Unseen:
     """Sample a server twice.
 
@@ -61,29 +62,33 @@ def watch_server(
         address: Its address.
         seconds: Time between the samples.
         turns: Returns how often its fsync thread has waited for work, if that is visible.
+        routine: As for `doctor`.
 
     Raises:
         AccessError: The server refuses the credentials.
     """
+    routine = routine or Routine(repeats=False)
     try:
         with Link(address, life_seconds=LINK_SECONDS) as link:
-            activity = _sample(link, seconds, turns)
+            activity = _sample(link, _Pause(link, seconds, turns), routine)
     except TargetError as error:
         return Unseen(f"{error.what}: {error.why}")
-    if (routine := ROUTINE.get()) and not isinstance(activity, Unseen):
-        routine.keep(activity)
+    if not isinstance(activity, Unseen):
+        routine.samples.append(activity)
     return activity
 
 
 def _sample_queues(
-    link: Link, search: QueueSearch, glance: Glance, pause: "_Pause"
+    link: Link, search: QueueSearch, glance: Glance, pause: "_Pause", routine: Routine
 ) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
     """Examine all queues, or in a round of `watch` only those that it selects."""
-    guide = routine.guide if (routine := ROUTINE.get()) else None
+    guide, repeats = routine.guide, routine.repeats
     focus = guide.focus(link, glance) if guide else None
     names = focus.queues if focus and search.is_glance else None
-    check, memory = observe_queues.check_sample(link, search, names)
-    queues = client.seen(lambda: observe_queues.watch_some(link, search, names, pause.wait))
+    check, memory = observe_queues.check_sample(link, search, names, routine)
+    queues = client.seen(
+        lambda: observe_queues.watch_some(link, search, names, pause.wait, repeats=repeats)
+    )
     if focus and focus.is_timed and not pause.has_waited:
         pause.wait()
     if guide and pause.has_waited:
@@ -94,16 +99,16 @@ def _sample_queues(
 _LOADING = "LOADING: the server is loading its data, and answers nothing else until that is done"
 
 
-def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> ServerActivity | Unseen:
+def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | Unseen:
     before = _counters(link)
     if isinstance(before, Unseen):
         return before
     if before.get("loading") == "1":
         return Unseen(_LOADING)
     began, read_at = time.monotonic(), time.time()
-    pause, clients = _Pause(link, seconds, turns), partial(_list_clients, link)
+    clients = partial(_list_clients, link)
     earlier = clients()
-    search = client.seen(lambda: observe_queues.search(link))
+    search = client.seen(lambda: observe_queues.search(link, known=routine.known))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
     check: KeyCheck | Unseen
@@ -113,7 +118,7 @@ def _sample(link: Link, seconds: float, turns: Callable[[], int | None]) -> Serv
         pause.wait()
     else:
         coverage, glance = search.coverage, Glance(read_at, before, earlier, search.queues)
-        queues, memory, check = _sample_queues(link, search, glance, pause)
+        queues, memory, check = _sample_queues(link, search, glance, pause, routine)
     after, latest = (_counters(link), clients()) if pause.has_waited else (before, earlier)
     took = time.monotonic() - began
     has_time = took < LINK_SECONDS / 2
@@ -329,17 +334,19 @@ def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
     return observe(enter(found), has_spec=has_spec)
 
 
-def observe(server: Reached, *, has_spec: bool) -> RunningServer:
+def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) -> RunningServer:
     """Collect all facts about one server, without writing.
 
     Args:
         server: The server; of a Redis Cluster, only the node at its address.
         has_spec: Whether a spec describes it.
+        routine: As for `doctor`.
 
     Raises:
         TargetError: No Redis answers at the address.
         AccessError: The server refuses the credentials.
     """
+    routine = routine or Routine(repeats=False)
     address, up = server.address, server.running
     folder = Path(up.at.data) if up else None
     facts = RedisTarget(
@@ -350,26 +357,31 @@ def observe(server: Reached, *, has_spec: bool) -> RunningServer:
         read_only=True,
         has_spec=has_spec,
         watched_by=server.sentinels,
+        known=routine.known,
     ).observe()
-    activity = NOT_SAMPLED if isinstance(facts.info, Unseen) else _watch(address, facts, folder)
+    activity = _watch(address, facts, folder, routine)
     log = "" if folder is None else data_folder.end(folder)
-    return RunningServer(server.name, facts, activity, _files(address, facts, folder), log)
+    # Rounds skip the files: reading them takes longer the more data there is.
+    files = observe_files.NOT_HERE if routine.repeats else _files(address, facts, folder)
+    return RunningServer(server.name, facts, activity, files, log)
 
 
-def _watch(address: Address, facts: ServerFacts, folder: Path | None) -> ServerActivity | Unseen:
+def _watch(
+    address: Address, facts: ServerFacts, folder: Path | None, routine: Routine
+) -> ServerActivity | Unseen:
+    if isinstance(facts.info, Unseen):
+        return NOT_SAMPLED
     is_here = folder is not None or isinstance(facts.machine, Machine)
     pid = facts.seen_info.get("process_id", "")
     if not is_here or not pid.isdecimal():
-        return watch_server(address)
-    return watch_server(address, turns=lambda: process.turns(pid))
+        return watch_server(address, routine=routine)
+    return watch_server(address, turns=lambda: process.turns(pid), routine=routine)
 
 
 def _files(
     address: Address, facts: ServerFacts, folder: Path | None
 ) -> DataFiles | NotVisible | Unseen:
     """Check the files in `folder`, or if that is None in the `dir` of a local server."""
-    if is_repeating():  # reading them takes longer the more data there is
-        return observe_files.NOT_HERE
     if folder is not None:
         return observe_files.look(folder, is_live=True)
     config = facts.config if isinstance(facts.config, Mapping) else {}

@@ -19,7 +19,7 @@ from sturdis.watch.state import default_folder
 
 
 def examined(
-    examine: Callable[[], Diagnoses],
+    examine: Callable[..., Diagnoses],
     request: TargetRequest | ClusterRequest | None,
     spec: Spec | None,
     store: str | None,
@@ -29,14 +29,14 @@ def examined(
     The page has charts if `watch` keeps a history of the target in its default folder.
 
     Args:
-        examine: Runs doctor.
+        examine: Runs doctor with the keyword argument `routine`.
         request: What it examines; None: a data folder.
         spec: As for `doctor`.
         store: As for `doctor`.
     """
-    began = time.time()
-    with Routine(repeats=False).round() as masters:
-        diagnoses = examine()
+    began, routine = time.time(), Routine(repeats=False)
+    with routine.round() as masters:
+        diagnoses = examine(routine=routine)
     round_ = Round(began, time.time(), diagnoses, masters)
     archive, history = None, None
     with suppress(SturdisError, OSError):  # the findings are of use without the rest
