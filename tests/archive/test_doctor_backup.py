@@ -75,9 +75,12 @@ def test_doctor_names_the_one_restore_first(site):
 
 @only_stream
 def test_doctor_says_that_there_is_no_backup(site):
-    assert any(note.startswith(NO_BACKUP) for note in doctor(site)["notes"])
+    (note,) = (note for note in doctor(site)["notes"] if "no backup" in note)
+    assert note.startswith("no backup was seen.")
+    assert "if you have one, name its store with --archive STORE" in note
+    assert "To start a backup: sturdis archive run" in note
     with site.backed_up():
-        assert not any(note.startswith(NO_BACKUP) for note in doctor(site)["notes"])
+        assert not any("no backup" in note for note in doctor(site)["notes"])
 
 
 @only_stream

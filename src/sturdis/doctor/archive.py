@@ -141,8 +141,11 @@ def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagn
 def _no_backup(server: Reached, advice: Advice) -> str:
     if server.running:
         return f"{NO_BACKUP}; to start one, give `up` the option --archive STORE"
-    unless = "unless it is one by exports, which --archive STORE names"
-    return f"{NO_BACKUP}, {unless}; to start one: {advice.archive('run')}"
+    return (
+        "no backup was seen. A backup that works by exporting the queues is not visible on the "
+        "server: if you have one, name its store with --archive STORE. "
+        f"To start a backup: {advice.archive('run')}"
+    )
 
 
 def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
