@@ -1,6 +1,8 @@
 """What stands against applying: each refused before anything is changed, with what to do."""
 
 import copy
+import itertools
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -22,6 +24,7 @@ from sturdis.manifests import (
     Manifest,
     Ref,
 )
+from sturdis.render.redis_conf import OWNERS
 from sturdis.spec import Access, Board, Monitoring, Spec, Storage, Tools, Watch
 from tests.support.cluster_objects import COMMANDS, KUBECTL, claim, nothing, pod, running
 
@@ -190,19 +193,22 @@ def test_existing_claim_must_exist_in_any_class():
 SECURED = Spec(access=Access(password_secret="redis-access"))
 
 
-@pytest.mark.parametrize(
-    ("keys", "said"),
-    [
-        (None, "is not there"),
-        (frozenset({"password"}), "lacks exporter-password, sturdis-password"),
-    ],
-)
-def test_missing_secret_gets_a_create_command(keys, said):
-    error = refusal(SECURED, nothing(SECURED, secret_keys=keys))
-    assert error.code == "cluster.secret"
-    assert said in error.what
+def test_missing_secret_gets_a_create_command():
+    error = refusal(SECURED, nothing(SECURED, secret_keys=None))
+    assert (error.code, error.what) == ("cluster.secret", "Secret redis-access is not there")
     assert "create secret generic redis-access" in error.do
     assert "--from-literal" not in error.do  # every user could read that in the process list
+
+
+@pytest.mark.parametrize(
+    "keys", [keys for count in range(3) for keys in itertools.combinations(OWNERS, count)]
+)
+def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
+    advice = refusal(SECURED, running(SECURED, secret_keys=frozenset(keys))).do
+    written = re.search(r"for key in (.*?);", advice)[1].split()
+    assert {*written} == OWNERS.keys() - {*keys}
+    assert "delete" not in advice
+    assert advice.startswith("if clients have a password") == ("password" in written)
 
 
 def test_accepts_complete_or_unreadable_secret():
@@ -215,7 +221,7 @@ def test_rejects_page_without_its_password_early():
     spec = Spec(monitoring=Monitoring(board=Board(image="board:1", password_secret="page")))
     error = refusal(spec, nothing(spec))
     assert error.code == "cluster.secret"
-    assert "create secret generic page --from-file=password=/dev/stdin" in error.do
+    assert "create secret generic page --from-env-file=/dev/stdin" in error.do
     for keys in (frozenset({"password"}), Unseen("forbidden")):
         objections.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
 

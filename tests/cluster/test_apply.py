@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed
+from tests.cluster.applying import Applying, changed, typed
 
 LIMIT = "spec.template.spec.containers[redis].resources.limits.memory"
 KEYS = ("password", "exporter-password", "sturdis-password")
@@ -83,9 +83,10 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
         (applying.folder / key).write_text(f"a-password-of-{number}")
     files = [f"--from-file={key}={applying.folder / key}" for key in KEYS]
     applying.kubectl("create", "secret", "generic", "redis-access", *files[:2])
-    assert "lacks sturdis-password" in applying.refused()["what"]
-    applying.kubectl("delete", "secret", "redis-access")
-    applying.kubectl("create", "secret", "generic", "redis-access", *files)
+    incomplete, before = applying.refused(), applying.get("secret", "redis-access")["data"]
+    assert "lacks sturdis-password" in incomplete["what"]
+    assert typed(incomplete["do"], applying.folder).returncode == 0
+    assert applying.get("secret", "redis-access")["data"].items() > before.items()
     done = applying.run("--yes")
     assert done.returncode == 0, done.stderr
     assert "a-password-of" not in done.stdout + done.stderr

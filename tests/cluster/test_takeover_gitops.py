@@ -62,6 +62,16 @@ def handwritten(origin, labels):
     }
 
 
+def push_handwritten(repository):
+    origin = repository.git("remote", "get-url", "origin")
+    for path, content in handwritten(origin, {"app": "redis"}).items():
+        (repository.folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (repository.folder / path).write_text(json.dumps(content))
+    repository.git("add", "--all")
+    repository.git("commit", "--quiet", "--message=Deploy Redis")
+    repository.git("push", "--quiet", "origin", "main")
+
+
 def has_failed(status):
     return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
 
@@ -69,13 +79,7 @@ def has_failed(status):
 def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, tell):
     repository = gitops.repository(tmp_path)
     folder, deployed = repository.folder, Deployed(cluster, NAMESPACE, repository.spec)
-    origin = repository.git("remote", "get-url", "origin")
-    for path, content in handwritten(origin, {"app": "redis"}).items():
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).write_text(json.dumps(content))
-    repository.git("add", "--all")
-    repository.git("commit", "--quiet", "--message=Deploy Redis")
-    repository.git("push", "--quiet", "origin", "main")
+    push_handwritten(repository)
 
     def type_step(pattern):
         (command,) = re.findall(pattern, refused.stderr)

@@ -53,6 +53,16 @@ def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
 
 
 @pytest.mark.slow
+def test_another_spec_replaces_a_tree_only_with_consent(render):
+    assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
+    before, refused = written(), render({})
+    assert (refused.returncode, written()) == (2, before)
+    assert "--spec kept.yaml" in " ".join(refused.stderr.split())
+    Path("kept.yaml").unlink()
+    assert render({}).returncode == 0
+
+
+@pytest.mark.slow
 def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
     refused = render({"environments": {}})

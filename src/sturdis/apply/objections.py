@@ -1,6 +1,6 @@
 """Reasons not to apply a deployment, found before anything is changed."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from sturdis import spec as specs
 from sturdis import units
@@ -273,11 +273,14 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         return
     missing = [key for key in OWNERS if key not in (keys or ())]
     if missing:
+        do = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
+        if facts.pod and metadata.PASSWORD_KEY in missing:
+            do = f"if clients have a password, put it into the key password; otherwise:\n{do}"
         yield ClusterError(
             "cluster.secret",
             f"Secret {secret} {'is not there' if keys is None else 'lacks ' + ', '.join(missing)}",
             why="the server cannot start without its passwords, which are never in a spec",
-            do=_saved_secret_command(spec, facts) or _create_secret_command(spec, facts),
+            do=_saved_secret_command(spec, facts) or do,
         )
 
 
@@ -285,16 +288,12 @@ def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     secret, keys = spec.monitoring.board.password_secret, facts.page_secret_keys
     if secret is None or isinstance(keys, Unseen) or metadata.PASSWORD_KEY in (keys or ()):
         return
-    kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
-    words = ("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
-    create = f"openssl rand -hex 24 | {kubectl(*words)}"
-    if facts.namespace is None:
-        create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
+    key = metadata.PASSWORD_KEY
     yield ClusterError(
         "cluster.secret",
         f"Secret {secret} {'is not there' if keys is None else f'lacks {key}'}",
         why="the page of monitoring.board cannot start without its password",
-        do=create if keys is None else f"{kubectl('delete', 'secret', secret)} && {create}",
+        do=_passwords_command(spec, facts, secret, [key], exists=keys is not None),
     )
 
 
@@ -338,15 +337,20 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
     return f"{kubectl('exec', *arguments)} | {create}"
 
 
-def _create_secret_command(spec: Spec, facts: Facts) -> str:
-    """Return the commands that create the Secret with random passwords, without showing them."""
-    kubectl, name = facts.commands.kubectl, spec.access.password_secret or ""
-    create = (
-        f'for key in {" ".join(OWNERS)}; do echo "$key=$(openssl rand -hex 32)"; done | '
-        + kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
-    )
+def _passwords_command(
+    spec: Spec, facts: Facts, name: str, keys: Sequence[str], *, exists: bool
+) -> str:
+    """Return the command that gives a Secret random passwords, without showing them.
+
+    Its other keys stay, since clients may use them.
+    """
+    kubectl = facts.commands.kubectl
+    each, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"
+    if exists:
+        patch = kubectl("patch", "secret", name, "--patch-file", "/dev/stdin")
+        return f"{each} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"
+    create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
+    create = f'{each} echo "$key={password}"; done | {create}'
     if facts.namespace is None:
         return f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
-    return (
-        create if facts.secret_keys is None else f"{kubectl('delete', 'secret', name)} && {create}"
-    )
+    return create

@@ -276,7 +276,7 @@ def parse(text: str) -> Persistence | Unseen:
     """Read `INFO persistence`, `INFO server`, and a line `config-NAME:VALUE` for each setting."""
     fields = replies.parse(text)
     if "aof_enabled" not in fields:
-        return Unseen(" ".join(text.split()[:20]) or "it did not answer")
+        return Unseen(text.strip().partition("\n")[0].strip() or "it did not answer")
     flags = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
     settings = {key.removeprefix(SETTING): value for key, value in fields.items() if value}
     return Persistence(

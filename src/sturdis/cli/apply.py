@@ -212,7 +212,7 @@ def _step_text(step: "Step") -> str:
 def _prepared_text(plan: "Plan") -> str:
     from sturdis.apply.plan import Action
 
-    text = "ready    for the spec\nnext     commit and push what render wrote"
+    text = "ready    for the spec\nnext     render, if you have not yet; then commit and push"
     if any(step.action is Action.HAND_OVER for step in plan.steps):
         text += "; to keep three servers instead, run this again with topology: sentinel"
     return text

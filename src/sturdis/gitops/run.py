@@ -104,6 +104,10 @@ def _plan(
     )
     plan = replace(plan, warnings=(*access_warnings(file.base.spec), *too_old, *narrowed, *changed))
     plan = replace(plan, problems=(*plan.problems, *guards.removed_environments(plan)))
+    recorded = tree.origin_of(existing.get(sums_path, ""))
+    if plan.changes and origin and recorded not in ("", origin) and (folder / recorded).is_file():
+        problem = f"this tree comes from another spec: --spec {os.path.relpath(folder / recorded)}"
+        plan = replace(plan, problems=(*plan.problems, problem))
     if sums_path not in existing:
         plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
     if sums_path not in existing and sums_path == tree.sums_path(file):

@@ -92,7 +92,7 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
     return (
         f"wait until the sync has failed on the StatefulSet, then: {orphan}",
-        f"if Argo CD has stopped retrying by then: argocd app sync {spec.name}",
+        f"if Argo CD has stopped retrying by then, press Sync, or: argocd app sync {spec.name}",
     )
 
 

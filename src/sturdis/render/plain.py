@@ -26,6 +26,13 @@ SETTINGS = {
 }
 """The settings of redis.conf that become arguments, each with its comment in the manifest."""
 
+FIELDS = {
+    "publishNotReadyAddresses: true": "an exporter that is not ready must not cut clients off",
+    "podManagementPolicy: Parallel": "so that a pod that cannot start does not block its repair",
+    "- redis-server": "the script's $0",
+}
+"""Other lines that need a comment."""
+
 ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
 SCRIPT_REMOVED = (
@@ -88,10 +95,10 @@ def command(spec: Spec, setup: ServerSetup) -> list[str]:
 
 
 def commented(text: str) -> str:
-    """Return YAML with a comment after each of the server's arguments that has one."""
-    for name, comment in SETTINGS.items():
-        if comment:
-            text = re.sub(rf"(?m)^ *- --{name} .*", rf"\g<0>  # {comment}", text)
+    """Return YAML with a comment after each line that has one."""
+    arguments = {f"- --{name} .*": comment for name, comment in SETTINGS.items() if comment}
+    for line, comment in (arguments | FIELDS).items():
+        text = re.sub(rf"(?m)^ *{line}$", rf"\g<0>  # {comment}", text)
     return text
 
 

@@ -11,7 +11,7 @@ metadata:
 spec:
   type: ClusterIP
   clusterIP: None
-  publishNotReadyAddresses: true
+  publishNotReadyAddresses: true  # an exporter that is not ready must not cut clients off
   selector:
     app.kubernetes.io/name: redis
     app.kubernetes.io/managed-by: sturdis

@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/managed-by: sturdis
 spec:
   type: ClusterIP
-  publishNotReadyAddresses: true
+  publishNotReadyAddresses: true  # an exporter that is not ready must not cut clients off
   selector:
     app.kubernetes.io/name: redis
     app.kubernetes.io/managed-by: sturdis

@@ -14,7 +14,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: redis
       app.kubernetes.io/managed-by: sturdis
-  podManagementPolicy: Parallel
+  podManagementPolicy: Parallel  # so that a pod that cannot start does not block its repair
   updateStrategy: {type: RollingUpdate}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   template:
@@ -56,7 +56,7 @@ spec:
             fi
           done
           serve "$@"
-        - redis-server
+        - redis-server  # the script's $0
         - --appendonly yes
         - --appendfsync everysec
         - --maxmemory-policy noeviction

@@ -80,7 +80,8 @@ def _no_set(deployment: DeploymentFacts) -> Diagnosis:
     return Diagnosis(
         "set.missing", Severity.CRITICAL, "the StatefulSet does not exist",
         "its pod is still there" if deployment.state.pod else "nor does its pod",
-        "Nothing restarts the pod if it ends.", deployment.commands.sturdis("apply"),
+        "Nothing restarts the pod if it ends.",
+        f"{deployment.commands.sturdis('apply')}    or, if Argo CD or Flux keeps it, sync again",
     )  # fmt: skip
 
 

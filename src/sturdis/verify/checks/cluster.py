@@ -154,7 +154,7 @@ def is_pinned(image: str) -> bool:
 
 def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    drifted, unreadable, left_out = [], [], []
+    drifted, unreadable, left_out, steps = [], [], [], [cluster.commands.sturdis("apply")]
     for manifest in cluster.wanted:
         ref = ref_of(manifest)
         live = cluster.live.get(ref)
@@ -168,10 +168,13 @@ def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
             left_out.append(f"{ref}: not made by Sturdis")
         else:
             wanted = objects.for_helm(manifest) if owners.helm_release(live) else manifest
-            differences = manifests.drift(wanted, live)
+            differences = list(manifests.drift(wanted, live))
             drifted += [f"{ref}: {difference}" for difference in differences]
+            if any(difference.wanted == manifests.ABSENT.value for difference in differences):
+                edit = cluster.commands.kubectl("edit", str(ref))
+                steps.append(f"{edit}    removes what others have added, which stays otherwise")
     if drifted:
-        return failed(_summarize_drift(drifted), cluster.commands.sturdis("apply"))
+        return failed(_summarize_drift(drifted), "\n".join(steps))
     if unreadable:
         return unknown("; ".join(unreadable), "get permission to read them, then run this again")
     skipped = f"; not compared: {'; '.join(left_out)}" if left_out else ""
