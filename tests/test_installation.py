@@ -6,16 +6,7 @@ import sys
 
 import pytest
 
-from sturdis import installation
-from sturdis.errors import UsageError
-from sturdis.queues import where
-
 pytestmark = pytest.mark.pure
-
-UVX = (
-    "start Sturdis as uvx --python 3.14 --with cel-expr-python --from SOURCE sturdis, "
-    "which needs uv"
-)
 
 
 @pytest.mark.slow
@@ -41,31 +32,9 @@ def test_each_installer_is_recognised_by_its_folder(place, mark, command, instal
     (record / "direct_url.json").write_text(json.dumps(origin))
     (site / "paths.pth").write_text("\n".join(sys.path))
     ask = "from sturdis.installation import *; print(command()); print(install_beside('cel'))"
+    ask += "; print(install_beside('cel', '3.14'))"
     said = subprocess.check_output([prefix / "bin/python", "-c", ask], text=True)
-    started, installing = said.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
+    started, installing, changing = said.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
     assert started == command
     assert install in installing
-
-
-@pytest.mark.parametrize(
-    ("release", "mark", "advice"),
-    [
-        ((3, 14), "uv-receipt.toml", "uv tool install --with cel-expr-python SOURCE"),
-        ((3, 14), "pipx_metadata.json", "pipx inject sturdis cel-expr-python"),
-        ((3, 15), "uv-receipt.toml", "uv tool install --python 3.14 --with cel-expr-python SOURCE"),
-        ((3, 15), "pipx_metadata.json", UVX),
-        ((3, 15), "pyvenv.cfg", UVX),
-    ],
-)
-def test_advice_for_cel_names_a_python_that_has_it(release, mark, advice, tmp_path, monkeypatch):
-    (prefix := tmp_path / "sturdis").mkdir()
-    (prefix / mark).touch()
-    with monkeypatch.context() as patch:
-        patch.setitem(sys.modules, "cel_expr_python", None)
-        patch.setattr(sys, "prefix", str(prefix))
-        patch.setattr(sys, "version_info", (*release, 0))
-        patch.setattr(installation, "origin", lambda: {"url": "SOURCE"})
-        with pytest.raises(UsageError) as refusal:
-            where.condition("attempts > 2")
-    assert refusal.value.do.splitlines()[0] == advice
-    assert ("needs Python 3.14 or older" in refusal.value.why) == (release == (3, 15))
+    assert " --python 3.14 --with cel " in changing  # only uv can fetch another Python

@@ -58,17 +58,9 @@ if TYPE_CHECKING:
 @expect_option
 @click.option("--now", is_flag=True, help="Let only present trouble set the exit status.")
 @click.option("--html", metavar="FILE", help="Also write the result as a page, for a ticket.")
-@click.option(
-    "--append-only",
-    is_flag=True,
-    help="Turn the append-only file on.",
-)
+@click.option("--append-only", is_flag=True, help="Turn the append-only file on.")
 @click.option("--heal", is_flag=True, help="End MISCONF after a failed fsync.")
-@click.option(
-    "--free-memory",
-    is_flag=True,
-    help="Delete completed jobs and old events if full.",
-)
+@click.option("--free-memory", is_flag=True, help="Delete completed jobs and old events if full.")
 @click.option(
     "--copies",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
@@ -76,11 +68,7 @@ if TYPE_CHECKING:
     help="Remove kept copies that the master covers.",
 )
 @cluster_options
-@click.option(
-    "--node-is-off",
-    metavar="NODE",
-    help="Move the pod off a node that is switched off.",
-)
+@click.option("--node-is-off", metavar="NODE", help="Move the pod off a node that is switched off.")
 @click.option("--node-returned", metavar="NODE", help="Let a node that is back take pods again.")
 @click.option("--promote", metavar="POD", help="Choose the master if Sentinel has none.")
 @yes_option
@@ -137,9 +125,8 @@ def command(
         return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
         return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
-    examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
-    expect = stated(expect, spec)
-    result = examine(ignore, expect, logs=logs, html=html)
+    folder, expect = options.folder(target, where), stated(expect, spec)
+    result = _examine(output, request, spec, folder, archive, ignore, expect, logs=logs, html=html)
     from sturdis.cli.doctor import diagnoses
 
     warn_of_unused(output, ignore, diagnoses.subjects(result))
