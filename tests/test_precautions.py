@@ -16,7 +16,7 @@ from sturdis.doctor.judge import server as doctor_server
 from sturdis.doctor.logs import findings, kinds
 from sturdis.doctor.logs.scan import scan
 from sturdis.facts import NotVisible, Unseen
-from sturdis.precautions import BRING_BACK, MAY_EMPTY, RESTORE_FIRST, SAVE
+from sturdis.precautions import BRING_BACK, MAY_EMPTY, RESTORE_FIRST, SAVE, SO_SAVE
 from sturdis.report import Verdict
 from sturdis.spec import Spec
 from sturdis.verify import checks
@@ -78,6 +78,9 @@ def troubled_servers(provider):
 
 def assert_saves_first(do, export, restore, safe=None):
     lines = do.split("\n")
+    if lines[0].endswith(SO_SAVE):  # the step is named on top, together with the precaution
+        assert lines[1:] == [export, BRING_BACK, restore], do
+        return
     for number, line in enumerate(lines):
         if DISRUPTIVE.search(line.replace(safe, "") if safe else line):
             assert export in lines[:number], do

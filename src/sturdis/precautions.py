@@ -17,6 +17,10 @@ SAVE = (
     "before a step that may empty the server, stop producers and workers, and save the jobs in a "
     "new file; do not go on if that fails:"
 )
+SO_SAVE = (
+    "That may empty the server, so first stop producers and workers, and save the jobs; do not go "
+    "on if that fails:"
+)
 BRING_BACK = "if they are gone afterwards, restore them before you start the application again:"
 
 BEFORE_A_RESTART = (
@@ -44,12 +48,21 @@ def saving_first(do: str, commands: Commands) -> str:
     risky = [number for number, line in enumerate(lines) if MAY_EMPTY in line]
     if not risky:
         return do
-    commands = _for_all_databases(commands)
+    # All databases are at risk, so the export must not name one.
+    commands = replace(commands, address=commands.address and address.covering(commands.address))
     export = commands.sturdis("queues export", "--output", commands.saved_jobs)
     restore = commands.sturdis("queues restore", commands.saved_jobs)
     start, end = risky[0], risky[-1] + 1
     steps = (*lines[:start], SAVE, export, *lines[start:end], BRING_BACK, restore, *lines[end:])
     return "\n".join(steps)
+
+
+def cure_first(step: str, commands: Commands) -> str:
+    """Return `saving_first` for one step that has no command to paste, with that step on top."""
+    if MAY_EMPTY not in step:
+        return step
+    _save, export, _step, *restore = saving_first(step, commands).split("\n")
+    return "\n".join((step.replace(f" {MAY_EMPTY}", f". {SO_SAVE}"), export, *restore))
 
 
 def restoring_first(do: str) -> str:
@@ -65,8 +78,3 @@ def _without_precautions(lines: list[str]) -> list[str]:
             start = lines.index(heading)
             lines = lines[:start] + lines[start + 2 :]
     return lines
-
-
-def _for_all_databases(commands: Commands) -> Commands:
-    """Drop the database from the target: all databases are at risk, so all must be exported."""
-    return replace(commands, address=commands.address and address.covering(commands.address))

@@ -450,20 +450,17 @@ class Defect(Struct, frozen=True):
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
-_TORN = "an append-only file torn inside MULTI loses later writes at the second restart"
-_START_GUARDED = "start it through Sturdis, which cuts a torn end before the server reads it"
+_TORN = "if a crash cuts a transaction short, the second restart after it loses all later writes"
+_GUARD = f"use the Compose file or manifests of `{sturdis()} render`"
+
+TORN_FIXED = Release("valkey", (9, 1, 2))
+"""The first release that survives a torn transaction. No Redis does."""
 
 DEFECTS: Sequence[Defect] = (
+    Defect("redis", (6, 2, 0), OLDEST, _TORN, _GUARD, "valkey#4342", costs_jobs=True),
+    Defect("redis", (7, 0, 0), None, _TORN, _GUARD, "valkey#4342", costs_jobs=True, guarded=True),
     Defect(
-        "redis", (6, 2, 0), OLDEST, _TORN, f"move to Redis 7.2 or newer, and {_START_GUARDED}",
-        "valkey#4342", costs_jobs=True,
-    ),
-    Defect(
-        "redis", (7, 0, 0), None, _TORN, _START_GUARDED, "valkey#4342",
-        costs_jobs=True, guarded=True,
-    ),
-    Defect(
-        "valkey", (7, 2, 5), (9, 1, 2), _TORN, _START_GUARDED, "valkey#4342",
+        "valkey", (7, 2, 5), TORN_FIXED.version, _TORN, _GUARD, "valkey#4342",
         costs_jobs=True, guarded=True,
     ),
     Defect(
@@ -553,7 +550,8 @@ RECOMMENDED: dict[Product, tuple[Version, ...]] = {
 
 def upgrade_for(release: Release) -> Release | None:
     """Return the nearest recommended release that reads the data of `release`; None: none does."""
-    later = (version for version in RECOMMENDED[release.product] if version >= release.version)
+    oldest = max(release.version, OLDEST)  # an older one would need a second upgrade
+    later = (version for version in RECOMMENDED[release.product] if version >= oldest)
     return next((Release(release.product, version) for version in later), None)
 
 

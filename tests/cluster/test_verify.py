@@ -124,7 +124,7 @@ def test_detects_manual_changes(changed, what, patch, told):
 def test_another_start_script_leaves_a_known_defect_open(changed):
     script = '{"data": {"start.sh": "exec redis-server /etc/redis/redis.conf"}}'
     changed.kubectl("patch", "configmap/redis-config", "--type=merge", "-p", script)
-    assert "torn inside MULTI" in changed.verify().seen("server.defects")
+    assert "cuts a transaction short" in changed.verify().seen("server.defects")
 
 
 @pytest.mark.parametrize("what", OBJECTS)

@@ -35,13 +35,19 @@ def ping(url: str, *options: str) -> subprocess.CompletedProcess[str]:
     return sturdis("cli", "--target", url, *options, "ping")
 
 
+def limit_command(advice: str) -> str:
+    """Return the advised command that sets maxmemory, with a size filled in."""
+    (command,) = (line for line in advice.splitlines() if "config set maxmemory" in line)
+    return command.replace("SIZE", "1gb")
+
+
 def test_every_check_is_made_over_tls(good, authority):
     answer = sturdis("verify", "--write", good.url, "--tls-ca", authority.ca, "--json")
     found = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
     assert found["ping"]["verdict"] == found["roundtrip"]["verdict"] == "pass"
     assert found["bullmq.job"]["verdict"] == "pass", found["bullmq.job"]
     assert json.loads(answer.stdout)["target"] == good.url
-    do = found["memory.maxmemory"]["do"].splitlines()[0]
+    do = limit_command(found["memory.maxmemory"]["do"])
     assert sturdis(*shlex.split(do)[1:]).stdout == "OK\n", do
 
 
@@ -171,7 +177,7 @@ def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
         assert (report["target"], answer.stderr) == (url, "")
         assert found["roundtrip"]["verdict"] == found["bullmq.job"]["verdict"] == "pass"
         assert found["access"]["verdict"] == "pass"
-        do = found["memory.maxmemory"]["do"].splitlines()[0]
+        do = limit_command(found["memory.maxmemory"]["do"])
         assert subprocess_of_a_shell(do) == "OK\n", do
         assert redis_target.password_required(address.parse(url)) is False
 

@@ -197,6 +197,22 @@ def test_advice_at_most_doubles_a_foreign_servers_limit():
     assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
 
 
+@pytest.mark.parametrize(
+    ("machine", "size"),
+    [
+        (on_machine(memory_limit=5 * GIB).machine, "3gb"),
+        (HEALTHY.machine, "SIZE"),
+        (NotVisible("it runs elsewhere"), "SIZE"),
+    ],
+    ids=["own limit", "whole machine", "not visible"],
+)
+def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
+    unlimited = configured(maxmemory="0", maxmemory_policy="allkeys-lru")
+    do = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
+    assert do.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
+    assert do.startswith("choose a SIZE in mb or gb: well above the 1Mi in use") == (size == "SIZE")
+
+
 def test_full_host_gets_advice_to_add_memory():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(on_machine(memory_limit=GIB), info=INFO | full, has_spec=False)

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis import servers
+from sturdis.precautions import SO_SAVE
 from sturdis.report import Verdict
 from sturdis.servers import Release
 from sturdis.spec import IMAGES
@@ -81,7 +82,7 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
     release = servers.server_of(image).release
     version, defects = judged(release)
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
-    assert ("not in the test matrix" in version.seen) == (not release.tested)
+    assert ("is not tested with it" in version.seen) == (not release.tested)
 
 
 @pytest.mark.parametrize(
@@ -98,3 +99,23 @@ def test_defect_headline_matches_its_evidence(fields, guarded, harm):
     defects = finding(replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects")
     assert defects.verdict is Verdict.WARN
     assert defects.problem == f"a known defect of this release {harm}"
+
+
+@pytest.mark.parametrize(
+    ("version", "cure", "guarded_release"),
+    [
+        ("6.2.24", "run valkey 9.1.2 ", "redis 7.2.16"),
+        ("7.0.15", "run valkey 9.1.2 ", "redis 7.2.16"),
+        ("7.4.0", "use the Compose file ", "redis 7.4.11"),
+        ("8.2.11", "use the Compose file ", "redis 8.2.11"),
+    ],
+)
+def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, guarded_release):
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
+    first, export, _bring_back, restore = finding(facts, "server.defects").do.split("\n")
+    assert first.startswith(cure)
+    assert f"`sturdis render` with {guarded_release}" in first
+    assert first.endswith(SO_SAVE)
+    assert export.startswith("sturdis queues export")
+    assert restore.startswith("sturdis queues restore")

@@ -228,9 +228,8 @@ def _summary(report: "ServerReport", *, verbose: bool) -> str:
     from sturdis.verify.checks.server_errors import is_repeat
 
     lines = [report.counts + ("" if verbose else "    (--verbose shows all)")]
-    untried = sum(finding.seen == NOT_TRIED.reason for finding in report.findings)
-    if untried:
-        lines.append(f"{untried} of them would write, and were not tried    (--write tries them)")
+    if untried := sum(finding.seen == NOT_TRIED.reason for finding in report.findings):
+        lines.append(f"checks skipped because they write test keys: {untried}    (add --write)")
     repeats = Counter(
         finding.do for finding in report.findings if is_repeat(finding) and not finding.accepted
     )
@@ -248,15 +247,13 @@ def _entry(finding: "Finding") -> Entry:
     from sturdis.report import Verdict
 
     verdict, is_pass = finding.verdict, finding.verdict is Verdict.PASS
-    is_wrong = verdict in (Verdict.FAIL, Verdict.WARN)
+    text = {
+        Verdict.PASS: finding.promise,
+        Verdict.UNKNOWN: f"unknown whether {finding.promise}",
+        Verdict.NOT_APPLICABLE: f"not checked whether {finding.promise}",
+    }.get(verdict, finding.problem)
     if finding.accepted:
-        text = finding.problem if is_wrong else f"unknown whether {finding.promise}"
         return Entry("accepted", finding.check, text, finding.seen)
-    return Entry(
-        verdict.value,
-        finding.check,
-        finding.problem if is_wrong else finding.promise,
-        finding.seen,
-        why="" if is_pass or verdict is Verdict.NOT_APPLICABLE else finding.why,
-        do="" if is_pass else finding.do,
-    )
+    why = "" if is_pass or verdict is Verdict.NOT_APPLICABLE else finding.why
+    do = "" if is_pass else finding.do
+    return Entry(verdict.value, finding.check, text, finding.seen, why, do)

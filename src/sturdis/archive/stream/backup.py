@@ -163,7 +163,7 @@ def _summary(status: run.Status, advice: Advice, *, has_server: bool) -> Iterato
     if status.behind == 0:
         yield "behind   nothing: the store has the server's last write"
     elif status.behind is not None:
-        yield f"behind   {units.human_bytes(status.behind)} that the server wrote since"
+        yield f"behind   by {units.human_bytes(status.behind)}: the newest writes are not stored"
     elif not has_server:
         yield f"behind   unknown; name the server to compare: {advice.archive('status')}"
 

@@ -183,7 +183,7 @@ def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement
 
 def _no_queue_affected(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:
     require_all_queues(facts)
-    return passed(f"none of {len(queues)} queues {what}" if queues else "no queues found")
+    return passed(f"no queue {what} ({len(queues)} checked)" if queues else "no queues found")
 
 
 def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:

@@ -35,6 +35,7 @@ from sturdis.verify.checks.settings import (
     round_limit,
     safe_restart,
     setting,
+    usable_memory,
 )
 
 LARGEST_SHARE = 75
@@ -107,23 +108,11 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
 def _maxmemory(spec: Spec, facts: ServerFacts) -> Judgement:
     value = setting(facts, "maxmemory")
     if value == "0":
-        return failed("maxmemory 0", _set_limit(spec, facts))
+        fitting = round_limit(usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
+        wanted = specs.maxmemory(spec) if facts.has_spec else fitting
+        return failed("maxmemory 0", limit_memory(facts, wanted))
     size = f" ({human_bytes(int(value))})" if value.isdecimal() else ""
     return passed(f"maxmemory {value}{size}")
-
-
-def _set_limit(spec: Spec, facts: ServerFacts) -> str:
-    """Return how to set a memory limit: the spec's, else one that suits the server's machine."""
-    if facts.has_spec:
-        return limit_memory(facts, specs.maxmemory(spec))
-    if isinstance(facts.machine, Machine) and isinstance(facts.machine.memory_limit, int):
-        wanted = facts.machine.memory_limit * specs.MAXMEMORY_PERCENT // 100
-        return limit_memory(facts, round_limit(wanted))
-    return (
-        f"set maxmemory to {specs.MAXMEMORY_PERCENT} % of the memory that the server's container "
-        "or machine may use, which is not visible from here, and well above the "
-        f"{human_bytes(bytes_in_use(facts))} that are in use"
-    )
 
 
 def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -162,10 +151,8 @@ def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
     if (ratio := float(config.get(RESIDENT_RATIO, "0"))) > 0:
         resident, of_limit = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
         if resident > max(share, USED_WARN):
-            share, evidence = (
-                resident,
-                f"{evidence}; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})",
-            )
+            share = resident
+            evidence += f"; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})"
     if refused := replies.number(known(facts.info, ""), "oom_rejections"):
         evidence += f"; writes refused since its start: {refused}"
     return share, evidence
@@ -212,8 +199,7 @@ def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
     Without a spec it is at most twice the present one: other programs may need the machine's
     memory.
     """
-    available = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
-    available = available if isinstance(available, int) else 0
+    available = usable_memory(facts)
     if facts.has_spec:
         return min(available, specs.memory_limit(spec)) * LARGEST_SHARE // 100
     return min(round_limit(available * LARGEST_SHARE // 100), 2 * number(facts, "maxmemory"))
@@ -239,11 +225,9 @@ def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
     need = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
     evidence = f"vm.overcommit_memory {mode}; a fork at maxmemory needs {human_bytes(need)}, "
     evidence += f"{human_bytes(available)} is available"
-    return (
-        passed(evidence)
-        if need <= available
-        else warned(evidence, "sysctl -w vm.overcommit_memory=1")
-    )
+    if need <= available:
+        return passed(evidence)
+    return warned(evidence, "sysctl -w vm.overcommit_memory=1")
 
 
 def _huge_pages(_spec: Spec, facts: ServerFacts) -> Judgement:

@@ -4,7 +4,7 @@ import re
 
 from sturdis import servers
 from sturdis.facts import NotVisible, ServerFacts
-from sturdis.precautions import may_empty
+from sturdis.precautions import cure_first, may_empty
 from sturdis.render import redis_conf, workload
 from sturdis.render.redis_conf import ServerSetup
 from sturdis.report import Severity
@@ -51,29 +51,25 @@ FILE_NAMES = ("dbfilename", "appenddirname", "appendfilename")
 """The settings that name the files in the server's folder."""
 
 
-IN_A_CLUSTER = "give each master a replica, which has what its file loses"
+IN_A_CLUSTER = "give each master a replica, which keeps the writes that its file loses"
 """The advice for a data-loss defect on a Redis Cluster, where `up`'s guard is not available."""
 
 
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
-    fields = known(facts.info, facts.commands.redis("info", "server"))
-    if other := servers.other_product(fields):
+    if other := servers.other_product(known(facts.info, facts.commands.redis("info", "server"))):
         images = " or ".join(IMAGES.values())
         do = may_empty(f"run Redis or Valkey, such as {images}")
         return warned(f"{other} is untested", do)
     release = _release(facts)
     if release.tested:
-        return passed(f"{release}, whose release line is in the test matrix")
+        return passed(f"{release}, of a release line that Sturdis is tested with")
     if release.known:
-        return passed(f"{release}, known from its release notes; not in the test matrix")
+        return passed(f"{release}, known from its release notes; Sturdis is not tested with it")
     return warned(f"{release} is untested", _leave_unknown_line(facts, release))
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
-    """Return advice for an unknown release.
-
-    It is never a downgrade, which may not load the data.
-    """
+    """Return advice for an unknown release: never a downgrade, which may not load the data."""
     upgrade = servers.upgrade_for(release)
     if upgrade is None:
         return "keep the server, and upgrade Sturdis to a release that knows it"
@@ -93,36 +89,45 @@ def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
 
 
 def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
-    fields = known(facts.info, facts.commands.redis("info", "server"))
-    if other := servers.other_product(fields):
+    if other := servers.other_product(known(facts.info, facts.commands.redis("info", "server"))):
         return _defects_of_other_product(other)
     release = _release(facts)
     if not release.known:
-        return unknown(
-            f"the defects of {release} are not known", _leave_unknown_line(facts, release)
-        )
+        do = _leave_unknown_line(facts, release)
+        return unknown(f"the defects of {release} are not known", do)
     defects = servers.of(release.product, release.version)
     vulnerabilities = servers.vulnerabilities(release)
-    if not defects and not vulnerabilities:
-        return passed("none known")
     harmful = [
         defect for defect in defects if defect.costs_jobs and not _is_prevented(defect, facts)
     ]
     evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
-    steps = [defect.do if facts.slots is None else IN_A_CLUSTER for defect in harmful]
+    if not harmful and not vulnerabilities:
+        return passed(evidence or "none known")
     harms = ["can lose jobs"] if harmful else []
     if vulnerabilities:
         harms.insert(0, "lets clients run code")
         names = ", ".join(vulnerability.name for vulnerability in vulnerabilities)
-        runs_code = f"clients can run code on the server's machine: {names}"
+        runs_code = f"clients can run code on its machine, unless your package fixes {names}"
         evidence = f"{runs_code}; {evidence}" if harmful else runs_code
+    problem = "a known defect of this release " + ", and another ".join(harms)
+    do = cure_first(_cure(facts, release, harmful), facts.commands)
+    return warned(evidence, do, problem=problem)
+
+
+def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -> str:
+    """Return the step that ends the vulnerabilities of a release, and its `harmful` defects."""
+    is_vulnerable = bool(servers.vulnerabilities(release))
+    if not harmful or facts.slots is not None:
         upgrade = servers.upgrade_for(release)
         step = "upgrade the server" if upgrade is None else _advice_to_run(upgrade)
-        steps.append(f"{step}, or a package whose changelog names these")
-    if not steps:
-        return passed(evidence)
-    problem = "a known defect of this release " + ", and another ".join(harms)
-    return warned(evidence, restarting(facts, "; ".join(steps)), problem=problem)
+        steps = ([step] if is_vulnerable else []) + ([IN_A_CLUSTER] if harmful else [])
+        return restarting(facts, ", and ".join(steps))
+    upgrade = servers.upgrade_for(release) if is_vulnerable or release.too_old else None
+    guard, fixed = f"{harmful[0].do} with {upgrade or release}", servers.TORN_FIXED
+    # Another product or deployment has another data folder, so even an AOF may be left behind.
+    if servers.can_read(fixed, release):
+        return may_empty(f"{_advice_to_run(fixed)}, or {guard}")
+    return may_empty(f"{guard} ({fixed} has the fix, but cannot read this server's files)")
 
 
 def _defects_of_other_product(name: str) -> Judgement:
@@ -143,14 +148,12 @@ def _described(defect: servers.Defect, facts: ServerFacts) -> str:
 
 
 def _release(facts: ServerFacts) -> Release:
-    fields = known(facts.info, facts.commands.redis("info", "server"))
-    product, _version = servers.told(fields)
+    show = facts.commands.redis("info", "server")
+    product, _version = servers.told(known(facts.info, show))
     text = info(facts, f"{product}_version")
     release = servers.release_of(product, text)
     if release is None:
-        raise UndecidedError(
-            unknown(f"INFO says {product}_version:{text}", facts.commands.redis("info", "server"))
-        )
+        raise UndecidedError(unknown(f"INFO says {product}_version:{text}", show))
     return release
 
 
@@ -159,20 +162,17 @@ def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
         return not_applicable(
             "no spec describes this server", facts.commands.sturdis("verify", "--spec", "FILE")
         )
+    show = facts.commands.redis("config", "get", "*")
     if is_dragonfly(facts):
-        return not_applicable(
-            "Dragonfly's settings are others", facts.commands.redis("config", "get", "*")
-        )
+        return not_applicable("Dragonfly has other settings", show)
     hidden = hidden_settings(facts)
     by_hand = f"compare the spec with the settings {where_managed(facts)}"
     if isinstance(facts.config, NotVisible):
         return unknown(hidden, by_hand)
-    config = known(facts.config, facts.commands.redis("config", "get", "*"))
+    config = known(facts.config, show)
     wanted = {name: value for name, value in _spec_settings(spec) if name in config}
     if not wanted:
-        raise UndecidedError(
-            unknown("none of its settings can be read", facts.commands.redis("config", "get", "*"))
-        )
+        return unknown("none of its settings can be read", show)
     if config.get("maxmemory") == "0":  # reported by memory.maxmemory
         wanted.pop("maxmemory", None)
     drift = {name: value for name, value in wanted.items() if config[name] != value}

@@ -10,6 +10,7 @@ from sturdis.facts import Machine, Neighbour, NotVisible, ServerFacts, Unseen
 from sturdis.invocation import sturdis
 from sturdis.precautions import may_empty
 from sturdis.providers import Provider
+from sturdis.spec import MAXMEMORY_PERCENT
 from sturdis.units import human_bytes
 from sturdis.verify.checks.check import (
     Judgement,
@@ -165,7 +166,7 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
         if not _is_folder_here(facts):
             return _turn_on_by_hand(facts, command)
         switch_on = facts.commands.sturdis("doctor", "--append-only")
-        return f"{switch_on}    turns it on, and keeps what the server replaces"
+        return f"{switch_on}    turns it on without a restart; it first backs up old data files"
     return f"{command}\n{how_to_keep(facts, values)}"
 
 
@@ -188,11 +189,11 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
     return (
-        "in its container (docker exec -it NAME sh) or on its machine, keep the old files that the "
-        f"server replaces:\n`{keep}`\n"
-        f"{facts.commands.redis('bgsave')}    covers a crash until the new file is complete\n"
+        "turn it on without a restart. First back up old data files, in its container (docker exec "
+        f"-it NAME sh) or on its machine:\n`{keep}`\n"
+        f"{facts.commands.redis('bgsave')}    takes a snapshot, in case the next step crashes\n"
         f"{command}\n"
-        f"{facts.commands.sturdis('verify')}    then says how to keep it on; do not restart before"
+        f"{facts.commands.sturdis('verify')}    says how to keep it on; do not restart until then"
     )
 
 
@@ -254,9 +255,8 @@ def _change_elsewhere(values: Mapping[str, str]) -> str:
     if "appendonly" in values:
         step = "turn on persistence where the server is managed, such as its provider's console"
         return (
-            f"{may_empty(step)}. Do "
-            "not just add `appendonly yes` to the redis.conf of a server of your own: it would "
-            "start empty. Allow CONFIG there first"
+            f"{may_empty(step)}. Do not just add `appendonly yes` to the redis.conf of a server of "
+            "your own: it would start empty. Allow CONFIG there first"
         )
     return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
 
@@ -400,22 +400,35 @@ def bytes_in_use(facts: ServerFacts) -> int:
     return max(number(facts, "used_memory"), replies.number(facts.seen_info, "aof_base_size"))
 
 
-def limit_memory(facts: ServerFacts, wanted: int) -> str:
-    """Return how to set maxmemory to `wanted`, unless the data needs more.
+def usable_memory(facts: ServerFacts) -> int:
+    """Return the memory that the server may use: its cgroup's or its machine's; 0 if unknown."""
+    limit = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
+    return limit if isinstance(limit, int) else 0
 
+
+def limit_memory(facts: ServerFacts, wanted: int) -> str:
+    """Return how to set maxmemory to `wanted` (0: unknown), unless the data needs more.
+
+    Without a spec or a limit of the server's own, the reader chooses: the machine may be shared.
     With another policy than noeviction, a limit alone would let the server evict keys.
 
     Raises:
         UndecidedError: The size of the data is not known.
     """
     used = bytes_in_use(facts)
-    if 100 * used <= FULL_PERCENT * wanted:
+    if not wanted or 100 * used <= FULL_PERCENT * wanted:
         saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
         saved_policy = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
         policies = {setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
-        evicts = policies != {"noeviction"}
-        policy = {"maxmemory-policy": "noeviction"} if evicts else {}
-        return change(facts, {"maxmemory": str(wanted)} | policy)
+        policy = {} if policies == {"noeviction"} else {"maxmemory-policy": "noeviction"}
+        host_memory = replies.number(facts.seen_info, "total_system_memory")
+        if facts.has_spec or 0 < usable_memory(facts) < host_memory:
+            return change(facts, {"maxmemory": str(wanted)} | policy)
+        return (
+            f"choose a SIZE in mb or gb: well above the {human_bytes(used)} in use, so that your "
+            f"largest backlog fits, and at most {MAXMEMORY_PERCENT} % of the memory that you can "
+            f"spare for this server\n{change(facts, {'maxmemory': 'SIZE'} | policy)}"
+        )
     grow = restarting(facts, "give the server more memory first")
     return (
         f"{grow}, or delete what nobody needs: {human_bytes(used)} are in use, too much for a "
