@@ -34,7 +34,6 @@ from sturdis.errors import OK, UsageError
 from sturdis.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.doctor.diagnosis import Diagnoses
     from sturdis.doctor.judge.nodes import NodeOffPlan
     from sturdis.doctor.run import MovedPod
     from sturdis.spec import Spec
@@ -105,8 +104,7 @@ def command(
 ) -> int:
     """Explain why jobs are stuck, and what to type next.
 
-    It samples the server and its queues twice, 2 s apart, and says whether jobs run. Each trouble
-    follows with its evidence. It only reads, unless you give an option that changes data.
+    It says whether jobs run, and explains each trouble. It only reads, unless an option says so.
 
     Exit status: 0 without problems, 1 with, 3 when that could not be determined.
     """
@@ -125,13 +123,8 @@ def command(
         return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
         return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
-    folder, expect = options.folder(target, where), stated(expect, spec)
-    result = _examine(output, request, spec, folder, archive, ignore, expect, logs=logs, html=html)
-    from sturdis.cli.doctor import diagnoses
-
-    warn_of_unused(output, ignore, diagnoses.subjects(result))
-    warn_of_misspelled(output, expect, result)
-    return diagnoses.show(output, result, verbose=verbose, now=now)
+    examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
+    return examine(ignore, stated(expect, spec), logs=logs, html=html, verbose=verbose, now=now)
 
 
 def _mend(
@@ -160,27 +153,34 @@ def _examine(
     *,
     logs: tuple[str, ...],
     html: str | None,
-) -> "Diagnoses":
-    if logs:
-        return doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
+    verbose: bool,
+    now: bool,
+) -> int:
+    from sturdis.cli.doctor import diagnoses
     from sturdis.doctor import run
     from sturdis.local import files
 
-    rules = with_spec(output, ignore, spec)
-    examine = partial(
-        run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
-    )
-    with shown_meanwhile("looking; this takes a few seconds"):
-        if html is None:
-            result = examine()
-        else:
-            from sturdis.watch.page import snapshot
+    if logs:
+        result = doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
+    else:
+        rules = with_spec(output, ignore, spec)
+        examine = partial(
+            run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
+        )
+        with shown_meanwhile("looking; this takes a few seconds"):
+            if html is None:
+                result = examine()
+            else:
+                from sturdis.watch.page import snapshot
 
-            result, page = snapshot.examined(examine, None if data else request, spec, archive)
-    if html is not None:
+                result, page = snapshot.examined(examine, None if data else request, spec, archive)
+    warn_of_unused(output, ignore, diagnoses.subjects(result))
+    warn_of_misspelled(output, expect, result)
+    status = diagnoses.show(output, result, verbose=verbose, now=now)
+    if html is not None:  # last, so that a page that cannot be written does not hide the answer
         files.write_whole(html, page)
         output.aside(f"wrote {html}")
-    return result
+    return status
 
 
 @dataclass(frozen=True)
