@@ -98,7 +98,7 @@ def test_any_result_is_short_and_hides_no_present_trouble(seed):
         ({"queues": queue(CALM), "clients": [WORKER]}, "ok", 0),
         ({"queues": queue(CALM), "clients": Unseen("refused")}, "ok", 0),
         ({"queues": queue(IDLE), "clients": []}, "trouble", 1),
-        ({"queues": queue(CALM), "skipped": "there may be more queues"}, "unknown", 3),
+        ({"queues": queue(CALM), "clients": [WORKER], "skipped": "more queues"}, "unknown", 3),
         ({"queues": Unseen("SCAN is refused")}, "unknown", 3),
         ({"queues": ()}, "unknown", 3),
     ],

@@ -22,6 +22,7 @@ from tests.support.running import sturdis
 from tests.support.servers import start_server
 
 FAILED = replace(CALM, counts={"failed": 1})
+DRAINED = replace(CALM, counts={"completed": 1}, next_jobs=())
 LOST_LOCK = "Missing lock for job 1 finished"
 
 
@@ -75,7 +76,7 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
 @pytest.mark.parametrize("command", ["evalsha", "get"])
 def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command):
     after = {f"errorstat_{word}": "count=20", f"cmdstat_{command}": "calls=0,rejected_calls=20"}
-    server = sight(queues=queue(CALM), clients=[WORKER], load=Load(2, {}, after))
+    server = sight(queues=queue(DRAINED), clients=[WORKER], load=Load(2, {}, after))
     assert [*vitals.unusual(server.activity)] == [("", f"20 {word} errors within 2.0 s")]
     present = [finding.id for finding in found(server) if word in finding.seen]
     assert present == ["errors.rising"] * (command == "evalsha")
@@ -91,7 +92,7 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
     events = [Event((5 - run) * planned * factor, "active", ids[run]) for run in range(5)]
     history = History(events, delayed=[Job(job) for job in ids[5 : 5 + pending]])
     scheduler = Scheduler(b"tick", 0, every=1000 * planned * (seed % 2), pattern=b"* * * * *")
-    (samples,) = queue(CALM, history=history, schedulers=[(scheduler, "repeat:tick:")])
+    (samples,) = queue(DRAINED, history=history, schedulers=[(scheduler, "repeat:tick:")])
     ((fact, is_unusual),) = vitals.of_queue(samples)
     assert f"has {pending} pending job" in fact
     assert is_unusual == (pending > 1 or factor in (0.1, 10))

@@ -15,7 +15,7 @@ from sturdis.archive.stores.opening import is_bucket
 from sturdis.archive.stream.primary import lost_master
 from sturdis.bullmq import expectations
 from sturdis.bullmq.expectations import Expectations
-from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, ranked
+from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.manifests import Manifest
@@ -69,7 +69,7 @@ def with_deployed_archive(
 
     if not spec.archive.store:
         start = f"{archive_advice(spec)}, then {cluster.commands.sturdis('apply')}"
-        return _with_notes(found, f"{NO_BACKUP}; to start one, {start}")
+        return found.plus(notes=[f"{NO_BACKUP}; to start one, {start}"])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # that is the finding `pod.archiver`
     try:
@@ -95,7 +95,7 @@ def _with_store(
         if error.code == "archive.store" and is_bucket(address):
             raise  # this shell may lack the archiver's credentials
         fault = Fault("unknown", f"{error.what}: {error.why}")
-        return _with_finding(diagnoses, _not_current([fault], Advice.of(address, server)))
+        return diagnoses.plus(_not_current([fault], Advice.of(address, server)))
     losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
     return with_status(diagnoses, replace(result, losses=losses))
 
@@ -108,34 +108,32 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     """Add the findings and the notes of a backup's status."""
     if certain := [loss for loss in result.losses if loss.is_certain]:
         others = [replace(other, do=restoring_first(other.do)) for other in found.found]
-        found = _with_finding(replace(found, found=others), _lost(certain, result.advice))
+        found = replace(found, found=others).plus(_lost(certain, result.advice))
     if result.faults:
-        found = _with_finding(found, _not_current(result.faults, result.advice))
+        found = found.plus(_not_current(result.faults, result.advice))
     uncertain = [loss for loss in result.losses if not loss.is_certain]
     if newest := result.suspected or next(reversed(uncertain), None):
         command = list_losses(result.advice) or result.advice.archive("status")
-        found = _with_notes(found, f"unknown: {newest.description}; see {command}")
+        found = found.plus(notes=[f"unknown: {newest.description}; see {command}"])
     notes = (*result.notes, *result.habits())
-    return _with_notes(found, *(f"the backup: {note}" for note in notes))
+    return found.plus(notes=[f"the backup: {note}" for note in notes])
 
 
 def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
     advice = Advice.of("STORE", server)
     if server.kind == "cluster":  # only exports can back it up, and INFO does not show them
-        return _with_notes(diagnoses, _no_backup(server, advice))
+        return diagnoses.plus(notes=[_no_backup(server, advice)])
     with Link(server.address) as link:
         problems = _check_server(link)
         if problems:
             faults = [Fault("behind", problem) for problem in problems]
-            return _with_finding(diagnoses, _not_current(faults, advice))
+            return diagnoses.plus(_not_current(faults, advice))
         if repeats:  # `watch` has no use for notes
             return diagnoses
         if problems is None and not status.count_archivers(link):
-            return _with_notes(diagnoses, _no_backup(server, advice))
-    command = advice.archive("status")
-    return _with_notes(
-        diagnoses, f"an archiver follows the server; its store was not checked: {command}"
-    )
+            return diagnoses.plus(notes=[_no_backup(server, advice)])
+    note = f"an archiver follows the server; its store was not checked: {advice.archive('status')}"
+    return diagnoses.plus(notes=[note])
 
 
 def _no_backup(server: Reached, advice: Advice) -> str:
@@ -185,14 +183,6 @@ def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
         f"read the archiver's messages, then {advice.archive('status')}",
         faults=tuple(fault.code for fault in faults),
     )
-
-
-def _with_finding(diagnoses: Diagnoses, finding: Diagnosis) -> Diagnoses:
-    return replace(diagnoses, found=ranked([*diagnoses.found, finding]))
-
-
-def _with_notes(diagnoses: Diagnoses, *notes: str) -> Diagnoses:
-    return replace(diagnoses, notes=(*diagnoses.notes, *notes))
 
 
 def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:

@@ -115,7 +115,7 @@ class Library(NamedTuple):
             steps.append(remedy.do)
             for option in (options()[name] for name in remedy.options):
                 steps += self._option_steps(option)
-            steps.append(remedy.code if remedy.code and self.client != "n8n" else "")
+            steps.append(remedy.code if self.client != "n8n" else "")
         return list(dict.fromkeys(filter(None, steps)))
 
     def change(self, *names: str) -> str:

@@ -1,7 +1,7 @@
 """The result of `doctor`: current problems, then standing risks, then errors that are over."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -172,6 +172,10 @@ class Diagnoses(Struct, frozen=True):
     commands: Commands = PLAIN
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
+
+    def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
+        """Return a copy with further problems, each at its rank, and further notes."""
+        return replace(self, found=ranked([*self.found, *diagnoses]), notes=(*self.notes, *notes))
 
     @property
     def jobs_now(self) -> str:

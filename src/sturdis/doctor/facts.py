@@ -371,11 +371,16 @@ class ServerActivity(Struct, frozen=True, dict=True):
         """The queues; none if they could not be read."""
         return () if isinstance(self.queues, Unseen) else self.queues
 
+    @property
+    def seen_clients(self) -> Sequence[Client]:
+        """The connections; none if they could not be listed."""
+        return () if isinstance(self.clients, Unseen) else self.clients
+
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Client]]:
         """All connections, keyed by their name without the per-worker `:w:` suffix."""
         by_name: dict[str, list[Client]] = {}
-        for client in self.clients if isinstance(self.clients, Sequence) else ():
+        for client in self.seen_clients:
             by_name.setdefault(client.name.partition(":w:")[0], []).append(client)
         return by_name
 
@@ -394,8 +399,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def script_clients(self) -> Sequence[Client]:
         """The connections whose last command was a script, as with producers and workers."""
-        clients = self.clients if isinstance(self.clients, Sequence) else ()
-        return [client for client in clients if client.command in ("eval", "evalsha")]
+        return [client for client in self.seen_clients if client.command in ("eval", "evalsha")]
 
     def _named_in_database(self, queue: Queue) -> list[Client]:
         return [client for client in self.named_for(queue) if client.db == queue.db]
@@ -410,7 +414,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
         if any(client.has_fetched for client in self.workers.get("", ())):
             return frozenset()
         without_worker = set()
-        for queue in self.queues if isinstance(self.queues, Sequence) else ():
+        for queue in self.seen_queues:
             is_served = (
                 queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on
             )
@@ -441,12 +445,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def unused_by_producers(self) -> Sequence[Queue]:
         """The queues that workers listen to, and to which no job was ever added."""
-        queues = self.queues if isinstance(self.queues, Sequence) else ()
-        used = {
-            queue.queue
-            for queue in queues
-            if queue.after.counter or any(queue.after.counts.values())
-        }
+        samples = (queue.after for queue in self.seen_queues)
+        used = {sample.queue for sample in samples if sample.counter or any(sample.counts.values())}
         return [queue for queue in self.listened_to if queue not in used]
 
     @cached_property
@@ -462,8 +462,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def nameless_workers(self) -> int:
         """How many connections wait for jobs as workers do, without the name of a queue."""
-        clients = self.clients if isinstance(self.clients, Sequence) else ()
-        return sum(client.is_nameless_worker for client in clients)
+        return sum(client.is_nameless_worker for client in self.seen_clients)
 
     @property
     def fsyncs(self) -> int:

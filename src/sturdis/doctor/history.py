@@ -12,6 +12,9 @@ from sturdis.bullmq.layout import SCHEDULED
 
 LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
 
+FEW = 3
+"""Minimum number of jobs with the same outcome that counts as a pattern."""
+
 
 class Event(Struct, frozen=True):
     """An entry of a queue's events stream."""

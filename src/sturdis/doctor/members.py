@@ -3,12 +3,10 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from msgspec import structs
-
 from sturdis.aof import election
 from sturdis.aof.election import Holding
 from sturdis.commands import PLAIN, Commands
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.facts import Unseen
 from sturdis.local import data_folder, holdings, members
 from sturdis.report import Severity
@@ -26,10 +24,8 @@ def examine(group: Path) -> Diagnoses:
     diagnoses = Diagnoses(str(group), (), unseen, notes)
     if _runs(group):  # files that are being replaced may look damaged, and no election is due
         return with_running(diagnoses, group)
-    problems = ranked(tuple(_of_stopped(group, contents)))
-    return structs.replace(
-        diagnoses, found=problems, notes=(*notes, *_copies(group, PLAIN, "once `up` runs, "))
-    )
+    copies = _copies(group, PLAIN, "once `up` runs, ")
+    return diagnoses.plus(*_of_stopped(group, contents), notes=copies)
 
 
 def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
@@ -45,8 +41,7 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
         )
         for name in members.stopped(group)
     ]
-    problems = ranked((*found.found, *stopped, *_without_files(group)))
-    return structs.replace(found, found=problems, notes=(*found.notes, *_copies(group, commands)))
+    return found.plus(*stopped, *_without_files(group), notes=_copies(group, commands))
 
 
 def _without_files(group: Path) -> Iterator[Diagnosis]:

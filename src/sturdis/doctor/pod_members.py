@@ -3,12 +3,10 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from msgspec import structs
-
 from sturdis.aof import election
 from sturdis.aof.election import Holding
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.doctor.members import describe_copy
 from sturdis.errors import ClusterError, UsageError
 from sturdis.kubernetes import streams
@@ -66,24 +64,18 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
             fetch = commands.kubectl("cp", "-c", pod.container, f"{name}:{path}", folder)
             compare = commands.sturdis("doctor", "--copies", folder)
             copies += [describe_copy(f"{name}:{path}"), f"{fetch} && {compare}    names those jobs"]
-    problems = [*found.found]
-    if not any(pod.role == "master" for pod in pods.values()) and (candidates := _loadable(pods)):
-        best = max(candidates, key=lambda name: pods[name].holding.position)
-        is_decided = election.elect([pod.holding for pod in pods.values()], None) is not None
-        promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
-        problems.append(
-            Diagnosis(
-                "member.undecided",
-                Severity.CRITICAL,
-                "no server is master",
-                _describe(pods),
-                "the pods are electing one, which takes up to a minute"
-                if is_decided
-                else "a server that is missing or damaged may have been further than the others",
-                f"wait, or bring back what is missing; or {promote}; the others' data is kept",
-            )
-        )
-    return structs.replace(found, found=ranked(problems), notes=(*found.notes, *copies))
+    candidates = _loadable(pods)
+    if not candidates or any(pod.role == "master" for pod in pods.values()):
+        return found.plus(notes=copies)
+    best = max(candidates, key=lambda name: pods[name].holding.position)
+    why = "the pods are electing one, which takes up to a minute"
+    if election.elect([pod.holding for pod in pods.values()], None) is None:
+        why = "a server that is missing or damaged may have been further than the others"
+    promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
+    do = f"wait, or bring back what is missing; or {promote}; the others' data is kept"
+    what, evidence = "no server is master", _describe(pods)
+    undecided = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, do)
+    return found.plus(undecided, notes=copies)
 
 
 def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) -> None:

@@ -9,7 +9,8 @@ from statistics import median
 
 from msgspec import Struct
 
-from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR
+from sturdis.doctor.history import FEW
+from sturdis.doctor.judge.outcomes import DAY, HOUR
 from sturdis.watch.activity import JobFigures
 
 FALSE_ALARM_SECONDS = 90 * DAY

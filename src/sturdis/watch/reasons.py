@@ -9,8 +9,8 @@ from sturdis import replies
 from sturdis.bullmq.expectations import Expectation
 from sturdis.bullmq.queues import QueueSnapshot, unfinished
 from sturdis.doctor.facts import SETTLE_SECONDS, ServerActivity
+from sturdis.doctor.history import FEW
 from sturdis.doctor.judge.jobs import CHURN, REFUSED_WRITES
-from sturdis.doctor.judge.outcomes import FEW
 from sturdis.doctor.judge.trends import OVERLONG_SECONDS
 from sturdis.watch.tally import Tally
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.facts import Client, QueueSamples
-from sturdis.doctor.history import History, Job
-from sturdis.doctor.judge.outcomes import FEW, KNOWN_ERRORS, ONE_INCIDENT_SECONDS, STALLED
+from sturdis.doctor.history import FEW, History, Job
+from sturdis.doctor.judge.outcomes import KNOWN_ERRORS, ONE_INCIDENT_SECONDS, STALLED
 from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.notices import NOT_COMPLETED, NOT_FETCHED, STILL_PAUSED

@@ -14,9 +14,10 @@ from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples
+from sturdis.doctor.history import FEW
 from sturdis.doctor.judge import expected
 from sturdis.doctor.judge.advice import jobs_are, possible, queue_task
-from sturdis.doctor.judge.outcomes import DAY, FEW, HOUR, STALLED, retry_advice
+from sturdis.doctor.judge.outcomes import DAY, HOUR, STALLED, retry_advice
 from sturdis.report import Severity
 from sturdis.units import counted, lasting, lasting_precisely, listed, printable
 from sturdis.watch.activity import UNNAMED, QueueActivity

@@ -13,9 +13,8 @@ from sturdis.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
 from sturdis.doctor.clients import Library, of_connections
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
-from sturdis.doctor.history import History, Job
+from sturdis.doctor.history import FEW, History, Job
 from sturdis.doctor.judge.advice import some
-from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
@@ -30,10 +29,6 @@ WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
 
 REPLICA = "S"
 """The flag of a replica's connection."""
-
-
-def _clients(activity: ServerActivity) -> Sequence[Client]:
-    return () if isinstance(activity.clients, Unseen) else activity.clients
 
 
 def is_in_first_read(client: Client) -> bool:
@@ -156,7 +151,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     has_former_id = bool(info.get("master_replid2", "").strip("0"))
     replicas = [
         client
-        for client in _clients(activity)
+        for client in activity.seen_clients
         if REPLICA in client.flags and client.age is not None
     ]
     if history is None or not (has_former_id and replicas) or queue.standstill.checked is not None:
@@ -186,7 +181,7 @@ def was_never_asked(activity: ServerActivity) -> bool:
 
 def missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
-    queues, clients = activity.seen_queues, _clients(activity)
+    queues, clients = activity.seen_queues, activity.seen_clients
     served = [queue for queue in queues if activity.workers_of(queue.queue)]
     # A queue of Bull adds jobs over the connection with which it also processes them.
     if any(queue.after.is_of_bull for queue in served):
@@ -216,9 +211,6 @@ def _last_add(history: History) -> float | None:
     jobs = (job.added for job in (*history.completed, *history.failed) if job.added is not None)
     return min((*events, *jobs), default=None)
 
-
-FEW = 3
-"""Minimum number of jobs with the same outcome that counts as a pattern."""
 
 INSTANT_SECONDS, WORK_SECONDS = 0.02, 0.2
 """A job faster than `INSTANT_SECONDS` probably did nothing, if others of the same name take at

@@ -116,9 +116,8 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
     if library.client == "python":
         return f"{why}.", "restart the workers"
     if library.client == "bull":
-        return f"{why}: their settings.stalledInterval may be 0.", library.change(
-            "stalled_interval"
-        )
+        why += ": their settings.stalledInterval may be 0."
+        return why, library.change("stalled_interval")
     why, do = f"{why}: they have skipStalledCheck", "run a worker without skipStalledCheck"
     if queue.after.major <= 1:
         why += ", or are of BullMQ 1, where only a QueueScheduler checks"

@@ -10,14 +10,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.doctor.history import is_scheduled
-from sturdis.doctor.judge.advice import (
-    SHOWN,
-    in_database,
-    possible,
-    queue_task,
-    since,
-    some,
-)
+from sturdis.doctor.judge.advice import SHOWN, in_database, possible, queue_task, since, some
 from sturdis.report import Severity
 from sturdis.units import human_bytes, listed
 
@@ -81,11 +74,8 @@ def with_causes(
         return _dead_scheduler(finding, queue)
     if problem.kind is Kind.SCHEDULER_OVERDUE and queue.history:
         late = [-job.due for job in queue.history.delayed if job.is_scheduled and job.due]
-        return (
-            replace(finding, since=since(activity, max(late)))
-            if max(late, default=0) > 0
-            else finding
-        )
+        if max(late, default=0) > 0:
+            return replace(finding, since=since(activity, max(late)))
     if problem.kind is Kind.SCHEDULER_STRAY:
         strays = (
             "its scheduler was removed or changed",

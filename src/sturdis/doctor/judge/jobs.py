@@ -65,11 +65,7 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
 def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
     """Return what to try if jobs are stuck and the server shows no cause."""
     logs = f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the application's errors"
-    if (
-        isinstance(activity, ServerActivity)
-        and activity.coverage.is_complete
-        and not activity.queues
-    ):
+    if not isinstance(activity, Unseen) and activity.coverage.is_complete and not activity.queues:
         return "compare the address with the application's: this server has no queue", logs
     return (
         logs,
@@ -266,7 +262,7 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 def _has_had_queues(activity: ServerActivity) -> bool:
     """Return whether the server has queues, or its command statistics show that it had some."""
-    if (isinstance(activity.queues, Sequence) and activity.queues) or activity.listened_to:
+    if activity.seen_queues or activity.listened_to:
         return True
 
     def was_called(*names: str) -> bool:
@@ -405,7 +401,7 @@ MONITOR = "O"
 
 def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield the problems of clients: too many connections, unread replies, missing names."""
-    clients = activity.clients if isinstance(activity.clients, Sequence) else ()
+    clients = activity.seen_clients
     yield from _churn(activity, commands)
     yield from _leak(clients, commands)
     yield from _unread(clients, commands)
@@ -439,11 +435,8 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
 
 def _health_checks(activity: ServerActivity) -> int:
     """Return at most how many of the new connections were proxies' checks; BullMQ sends no ROLE."""
-    before, after = (
-        replies.number(replies.parts(info.get("cmdstat_role", "")), "calls")
-        for info in (activity.before, activity.after)
-    )
-    return round(CONNECTIONS_PER_ROLE * max(0, after - before))
+    calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
+    return round(CONNECTIONS_PER_ROLE * max(0, calls))
 
 
 def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:

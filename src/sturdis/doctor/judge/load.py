@@ -15,7 +15,6 @@ from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
 from sturdis.doctor.judge.advice import as_history, possible, queue_task, since, some
-from sturdis.facts import Unseen
 from sturdis.report import Severity
 from sturdis.units import lasting, printable
 
@@ -210,8 +209,7 @@ def _moves(used: Mapping[str, Usage]) -> int:
 
 
 def _readers(activity: ServerActivity) -> int:
-    clients = () if isinstance(activity.clients, Unseen) else activity.clients
-    return sum(client.has_fetched for client in clients)
+    return sum(client.has_fetched for client in activity.seen_clients)
 
 
 def _restless(activity: ServerActivity) -> list[Queue]:

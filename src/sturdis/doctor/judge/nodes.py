@@ -258,10 +258,6 @@ def attached_volume(deployment: DeploymentFacts) -> str:
     return f"volume {name}, {where}"
 
 
-def _pod_name(deployment: DeploymentFacts) -> str:
-    return str(deployment.state.pod["metadata"]["name"]) if deployment.state.pod else "(none)"
-
-
 TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
 """As in Kubernetes' documentation of the non-graceful node shutdown."""
 
@@ -349,14 +345,14 @@ def off(
     _refuse_running(named.name, node, deployment, is_here=is_here)
     warnings = () if is_here else (_elsewhere(named.name, deployment),)
     if is_here and isinstance(deployment.answers, Unseen):
-        name, why = _name_of_pod(deployment), deployment.answers.reason
+        name, why = _pod_name(deployment), deployment.answers.reason
         warnings = (f"pod {name} could not be asked, and may still be running: {why}",)
     pod = deployment.state.pod if is_here else None
     return NodeOffPlan(
         named.name,
         deployment.target,
         is_declared(node),
-        _name_of_pod(deployment),
+        _pod_name(deployment),
         None if pod is None else pod["metadata"]["uid"],
         _evidence(deployment, node),
         named.pods,
@@ -394,7 +390,7 @@ def _refuse_running(
     elif not is_silent(node):
         why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
     elif is_here and deployment.answers is True:
-        why = f"pod {_name_of_pod(deployment)} on it answers through the API server"
+        why = f"pod {_pod_name(deployment)} on it answers through the API server"
     if why:
         commands = deployment.commands
         drain = commands.kubectl("drain", name, namespace="")
@@ -417,20 +413,18 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
     attached = deployment.attached if isinstance(deployment.attached, Sequence) else ()
     if is_attached(attached, name):
-        return (
-            f"{_name_of_pod(deployment)} is on {where}; only its volume is still attached to {name}"
-        )
+        return f"{_pod_name(deployment)} is on {where}; only its volume is still attached to {name}"
     taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
     raise ClusterError(
         "cluster.node",
         f"nothing of this deployment is on node {name}",
-        why=f"pod {_name_of_pod(deployment)} is on {where}; nothing was changed",
+        why=f"pod {_pod_name(deployment)} is on {where}; nothing was changed",
         do=f"{deployment.commands.sturdis('doctor')}    shows what is wrong; to set the taint for "
         f"other deployments: {taint}",
     )
 
 
-def _name_of_pod(deployment: DeploymentFacts) -> str:
+def _pod_name(deployment: DeploymentFacts) -> str:
     pod, owner = deployment.state.pod, deployment.state.stateful_set
     if pod is not None:
         return str(pod["metadata"]["name"])
@@ -454,8 +448,7 @@ def returned(named: NamedNode, commands: Commands) -> bool:
         f"node {named.name} is not back",
         why=f"it has not been Ready since {condition.get('lastTransitionTime')}: "
         f"{condition.get('message')}",
-        do="wait until it is Ready: without the taint, a node that is only skipped back keeps its "
-        "old pods",
+        do="wait until it is Ready: without the taint, a node that is still cut off keeps its pods",
     )
 
 

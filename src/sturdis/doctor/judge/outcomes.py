@@ -12,7 +12,7 @@ from sturdis.commands import Commands
 from sturdis.doctor.clients import library_of
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import Failures, QueueSamples, ServerActivity
-from sturdis.doctor.history import LOCK_ERRORS, History, is_scheduled
+from sturdis.doctor.history import FEW, LOCK_ERRORS, History, is_scheduled
 from sturdis.doctor.judge.advice import as_history, possible, queue_task, since, some
 from sturdis.doctor.judge.held import SAME_TIME_SECONDS
 from sturdis.doctor.logs import kinds
@@ -30,9 +30,6 @@ RAISED_COUNTER = 1_000_000
 """An id counter this high is not used as a job count: a restore or migration may have raised it."""
 
 HOUR, DAY = 3600, 86_400
-
-FEW = 3
-"""Minimum number of jobs with the same outcome that counts as a pattern."""
 
 STALLED = "job stalled more than allowable limit"
 
@@ -223,14 +220,6 @@ def _retry_groups(queue: QueueSamples, groups: Sequence[FailureGroup], commands:
     return "\n".join(("then retry them:", *group_lines(queue, groups, commands), *ids))
 
 
-def _retry_sign(queue: QueueSamples, sign: str, commands: Commands) -> str:
-    """Return the advice to retry the jobs whose error starts with `sign`."""
-    groups = [group for group in kept_groups(queue) if group.reason.startswith(sign)]
-    if groups and queue.failed_groups is not None:
-        return _retry_groups(queue, groups, commands)
-    return retry_advice(queue, commands, "--reason", sign)
-
-
 ONE_INCIDENT_SECONDS = 90
 """Stalls within this span may stem from one restart: lockDuration plus two stalled checks."""
 
@@ -344,7 +333,7 @@ def _known(
                 f"{queue.name}: {len(matching)} recent jobs failed, the last one "
                 f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
                 known.why + detail,
-                f"{known.do}\n{_retry_sign(queue, known.sign, commands)}",
+                f"{known.do}\n{retry_advice(queue, commands, '--reason', known.sign)}",
                 since=since(activity, matching[-1].age),
             )
 

@@ -180,13 +180,11 @@ def with_error_rates(
     merged = list(found)
     for word, rising in _rising(activity, commands):
         causes = () if word == "OOM" else CAUSES[word]
-        index = next(
-            (index for index, diagnosis in enumerate(merged) if diagnosis.id in causes), None
-        )
-        if index is None or merged[index].severity is not Severity.CRITICAL:
+        cause = next((diagnosis for diagnosis in merged if diagnosis.id in causes), None)
+        if cause is None or cause.severity is not Severity.CRITICAL:
             merged.append(rising)
         else:
-            merged[index] = replace(merged[index], seen=f"{merged[index].seen}; {rising.seen}")
+            merged[merged.index(cause)] = replace(cause, seen=f"{cause.seen}; {rising.seen}")
     return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
 
 
@@ -268,10 +266,8 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
         severity, what = Severity.CRITICAL, "clients are refused: they send no password"
         evidence = _rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
-        severity, what = (
-            Severity.SERIOUS,
-            "clients were refused: they sent no password, or a wrong one",
-        )
+        severity = Severity.SERIOUS
+        what = "clients were refused: they sent no password, or a wrong one"
         evidence = f"{total} NOAUTH errors since the server started, none in the last "
         evidence += f"{activity.seconds:.1f} s; no producer or worker is connected"
     else:
@@ -322,24 +318,19 @@ def _last(denial: Denial) -> str:
 
 
 def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
-    for user in dict.fromkeys(
-        denial.user for denial in denials if denial.reason in ("command", "key")
-    ):
-        of_user = [
-            denial
-            for denial in denials
-            if denial.user == user and denial.reason in ("command", "key")
-        ]
+    by_user: dict[str, list[Denial]] = {}
+    for denial in denials:
+        if denial.reason in ("command", "key"):
+            by_user.setdefault(denial.user, []).append(denial)
+    for user, of_user in by_user.items():
+        refused = (f"{denial.reason} {denial.name}, {_last(denial)}" for denial in of_user)
         rules = list(dict.fromkeys(rule for denial in of_user for rule in _rules(denial)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             "clients.denied",
             Severity.CRITICAL,
             f"user {user or '(deleted)'} lacks permissions that BullMQ needs",
-            "NOPERM: "
-            + joined(
-                (f"{denial.reason} {denial.name}, {_last(denial)}" for denial in of_user), SHOWN
-            ),
+            f"NOPERM: {joined(refused, SHOWN)}",
             "A refused script adds or completes no job; one that is refused halfway leaves its "
             "earlier writes.",
             f"allow {' '.join(rules)} {WHERE_MANAGED}"

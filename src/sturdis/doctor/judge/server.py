@@ -26,6 +26,7 @@ from sturdis.doctor.judge.advice import as_history
 from sturdis.doctor.judge.data import DataFiles
 from sturdis.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
 from sturdis.invocation import sturdis
+from sturdis.kubernetes.troubles import container_statuses
 from sturdis.precautions import RESTORE_FIRST, restoring_first, saving_first
 from sturdis.report import Finding, Severity, Verdict
 from sturdis.spec import Spec
@@ -157,7 +158,8 @@ def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield the problems that show in one sample of a server."""
-    yield from _rejected_clients(facts)
+    if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
+        yield refusals.diagnose_full(facts.ping.reason, facts.commands)
     yield from refusals.diagnose_pause(facts)
     if not is_cache(facts):
         yield from _evicted(spec, facts)
@@ -194,9 +196,8 @@ def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]
     """Yield the results of those checks of `verify` whose failure is a problem."""
     by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
     for check in checks.CHECKS:
-        if check.fail is None or check.id not in by_check:
-            continue
-        yield check, by_check[check.id]
+        if check.fail is not None and check.id in by_check:
+            yield check, by_check[check.id]
 
 
 def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -204,14 +205,8 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     pod = deployment.state.pod
     if isinstance(stale, Unseen) or not stale or pod is None:
         return
-    started = next(
-        (
-            ((status.get("state") or {}).get("running") or {}).get("startedAt", "its start")
-            for status in (pod.get("status") or {}).get("containerStatuses") or ()
-            if status["name"] == "redis"
-        ),
-        "its start",
-    )
+    states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
+    started = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
     yield Diagnosis(
         "password.changed",
         SERIOUS,
@@ -231,11 +226,6 @@ def diagnose_quota(reply: str) -> Diagnosis:
     return Diagnosis(
         finding.check, CRITICAL, finding.problem, finding.seen, finding.why, finding.do
     )
-
-
-def _rejected_clients(facts: ServerFacts) -> Iterator[Diagnosis]:
-    if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
-        yield refusals.diagnose_full(facts.ping.reason, facts.commands)
 
 
 def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:

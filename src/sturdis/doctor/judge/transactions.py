@@ -80,8 +80,7 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
     A later restart resets the statistics that show a skipped transaction. So these queues are
     recognized by their location: the highest databases, which no client has selected.
     """
-    clients = () if isinstance(activity.clients, Unseen) else activity.clients
-    used = {client.db for client in clients}
+    used = {client.db for client in activity.seen_clients}
     filled = {int(name[2:]) for name in activity.after if name[:2] == "db" and name[2:].isdecimal()}
     last = max(filled, default=0)
     if not _has_skipped(activity):

@@ -6,7 +6,7 @@ from statistics import median
 
 from sturdis.bullmq.schedulers import Scheduler
 from sturdis.doctor.facts import QueueSamples, ServerActivity
-from sturdis.doctor.history import History
+from sturdis.doctor.history import FEW, History
 from sturdis.doctor.judge import outcomes, refusals
 from sturdis.units import counted, human_bytes, lasting, lasting_precisely, printable
 
@@ -28,10 +28,9 @@ def of_queue(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
     if queue.stands_still:
-        yield (
-            f"{counted(max(queue.after.waiting, queue.after.held), 'job')} waiting, none fetched",
-            True,
-        )
+        waiting, busy = max(queue.after.waiting, queue.after.held), queue.standstill.busy
+        running = "" if busy is None else f"; the newest active one has run for {lasting(busy)}"
+        yield f"{counted(waiting, 'job')} waiting, none fetched{running}", True
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
         starts = f"{counted(job.starts, 'start')} and " if job.starts else ""
@@ -60,7 +59,7 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
         for job, age in starts.items()
         if job.startswith(prefix) and (due := job.removeprefix(prefix)).isdecimal()
     }
-    if len(runs) < outcomes.FEW:
+    if len(runs) < FEW:
         return fact, pending > 1
     # A job's id ends in the time for which it was planned, so a cron pattern needs no parser.
     actual, planned = _median_gap([*runs.values()]), scheduler.every / 1000 or _median_gap([*runs])

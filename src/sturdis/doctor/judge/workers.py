@@ -431,7 +431,7 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
 
 def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
     """Describe the evidence that no worker runs, including any reasons for doubt."""
-    connected = 0 if isinstance(activity.clients, Unseen) else len(activity.clients)
+    connected = len(activity.seen_clients)
     if isinstance(activity.clients, Unseen):
         parts = ["connections are not visible"]
     elif queue.queue in activity.only_named:

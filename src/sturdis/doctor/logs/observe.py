@@ -1,26 +1,25 @@
 """Reads the state of a server that the errors in a log are compared with."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from sturdis import providers, replies
-from sturdis.bullmq.queues import WORKERS_WAIT_IN
 from sturdis.doctor import clients
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnoses
+from sturdis.doctor.facts import Client
 from sturdis.doctor.logs.confirm import ServerNow
+from sturdis.doctor.observe.server import ACL_ENTRIES, counters, list_clients
 from sturdis.errors import AccessError, ClusterError, TargetError
+from sturdis.facts import Unseen
 from sturdis.reach.server import reach
-from sturdis.redis import budget
 from sturdis.redis.client import LINK_SECONDS, Link
 from sturdis.replies import Reply
 from sturdis.spec import Spec
 from sturdis.target import ClusterRequest, TargetRequest
 
 SETTINGS = ("timeout", "bind", "port")
-
-ACL_ENTRIES = 32
 
 _STOPPED_WORKERS = {
     "clients.denied",
@@ -38,18 +37,15 @@ def server_now(
         reach(target, spec, reads_only=True) as server,
         Link(server.address, life_seconds=LINK_SECONDS) as link,
     ):
-        info: dict[str, str] = {}
-        for reply in link.call_all([("INFO",), ("INFO", "commandstats")]):
-            if isinstance(reply, bytes):
-                info.update(replies.parse(replies.text(reply)))
+        info = {} if isinstance(read := counters(link), Unseen) else read
         now, workers = time.time(), _workers(link, diagnoses)
         if server.kind == "cluster":  # one node says nothing about the others
             info, workers = {"cluster_enabled": "1"}, None
         settings: dict[str, str] = {}
         for reply in link.call_all([("CONFIG", "GET", name) for name in SETTINGS]):
             settings.update((name, replies.text(value)) for name, value in _pairs(reply).items())
-        libraries = "".join(f"{worker.get('lib-name')}/" for worker in workers or ())
-        ages = tuple(replies.number(worker, "age") for worker in workers or ())
+        libraries = "".join(f"{worker.library}/" for worker in workers or ())
+        ages = tuple(worker.age or 0 for worker in workers or ())
         return ServerNow(
             info,
             server.commands,
@@ -70,19 +66,16 @@ def server_now(
     return None
 
 
-def _workers(link: Link, diagnoses: Diagnoses) -> list[Mapping[str, str]] | None:
-    """Return the CLIENT LIST fields of each worker's connection; None if that is refused."""
-    (reply,) = budget.call_all(link, [("CLIENT", "LIST")])
-    if not isinstance(reply, bytes):
+def _workers(link: Link, diagnoses: Diagnoses) -> list[Client] | None:
+    """Return the connections of workers; None if they cannot be listed."""
+    if isinstance(connections := list_clients(link), Unseen):
         return None
     names = {name for queue in diagnoses.queues for name in queue.worker_names}
-    workers: list[Mapping[str, str]] = []
-    for line in replies.text(reply).splitlines():
-        fields = replies.parts(line, between=" ")
-        is_named = fields.get("name", "").partition(":w:")[0] in names
-        if is_named or fields.get("cmd", "").lower() in WORKERS_WAIT_IN:
-            workers.append(fields)
-    return workers
+    return [
+        client
+        for client in connections
+        if client.has_fetched or client.name.partition(":w:")[0] in names
+    ]
 
 
 def _failed_logins(link: Link) -> dict[str, float]:

@@ -100,13 +100,13 @@ _LOADING = "LOADING: the server is loading its data, and answers nothing else un
 
 
 def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | Unseen:
-    before = _counters(link)
+    before = counters(link)
     if isinstance(before, Unseen):
         return before
     if before.get("loading") == "1":
         return Unseen(_LOADING)
     began, read_at = time.monotonic(), time.time()
-    clients = partial(_list_clients, link)
+    clients = partial(list_clients, link)
     earlier = clients()
     search = client.seen(lambda: observe_queues.search(link, known=routine.known))
     queues: Sequence[QueueSamples] | Unseen
@@ -119,7 +119,7 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
     else:
         coverage, glance = search.coverage, Glance(read_at, before, earlier, search.queues)
         queues, memory, check = _sample_queues(link, search, glance, pause, routine)
-    after, latest = (_counters(link), clients()) if pause.has_waited else (before, earlier)
+    after, latest = (counters(link), clients()) if pause.has_waited else (before, earlier)
     took = time.monotonic() - began
     has_time = took < LINK_SECONDS / 2
     return ServerActivity(
@@ -160,11 +160,11 @@ class _Pause:
         if self.load is not None:
             clock.sleep(self._seconds)
             return
-        began, before = time.monotonic(), _counters(link)
+        began, before = time.monotonic(), counters(link)
         for _ in _pauses(began + self._seconds):
             if not providers.bills_commands(link.address):  # those services show no disk
                 self.disk_samples.append(_sample_disk(link, self._turns))
-        after, seconds = _counters(link), time.monotonic() - began
+        after, seconds = counters(link), time.monotonic() - began
         if not (isinstance(before, Unseen) or isinstance(after, Unseen)):
             self.load = Load(seconds, before, after, observe_activity.slow_commands(link, after))
 
@@ -177,7 +177,7 @@ def _flushes(info: Mapping[str, str]) -> dict[str, int]:
     return {name: calls for name in names if (calls := infos.calls(info, name))}
 
 
-def _counters(link: Link) -> Mapping[str, str] | Unseen:
+def counters(link: Link) -> Mapping[str, str] | Unseen:
     """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
     usual, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(usual, ErrorReply):
@@ -288,7 +288,8 @@ def _sample_disk(link: Link, turns: Callable[[], int | None]) -> DiskSample:
     )
 
 
-def _list_clients(link: Link) -> Sequence[Client] | Unseen:
+def list_clients(link: Link) -> Sequence[Client] | Unseen:
+    """Return the server's connections."""
     return _clients(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
 
 
