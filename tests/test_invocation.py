@@ -63,14 +63,14 @@ class TestJobsThatSaySturdisDoctor:
         assert job.count(TEXT) >= 6
 
     def test_doctor(self, url, form):
-        printed = run("doctor", url, *form)
+        printed = run("doctor", url, "-v", *form)
         assert_only_advice_is_typed(printed)
         assert re.search(rf"{IN_PROJECT} queues [^\n]*'bull:{TEXT}'", printed)
 
     def test_doctor_of_a_log(self, form, tmp_path):
         # A line of a log is never quoted, but the name of its file is.
         (tmp_path / TEXT).write_text(f"{TEXT}: Error: connect ETIMEDOUT\n")
-        printed = run("doctor", "--logs", TEXT, *form, cwd=tmp_path)
+        printed = run("doctor", "-v", "--logs", TEXT, *form, cwd=tmp_path)
         assert_only_advice_is_typed(printed)
         assert f"{IN_PROJECT} verify ADDRESS" in printed
 

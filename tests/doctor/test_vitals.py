@@ -9,12 +9,14 @@ from bullmq import Queue as Producer
 from msgspec.structs import replace
 
 from sturdis.bullmq.schedulers import Scheduler
-from sturdis.doctor.facts import Load
+from sturdis.doctor import run
+from sturdis.doctor.facts import Load, Standstill
 from sturdis.doctor.history import Event, History, Job
 from sturdis.doctor.judge import vitals
 from sturdis.doctor.judge.outcomes import STALLED
 from sturdis.doctor.logs import findings
 from sturdis.doctor.logs.scan import scan
+from sturdis.spec import Spec
 from tests.support.examining import SETTINGS, examined
 from tests.support.faults import url_of
 from tests.support.live_facts import CALM, WORKER, found, only, queue, sight
@@ -88,14 +90,34 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
     chance = random.Random(seed)  # noqa: S311
     planned, pending = chance.choice([1, 60, 86_400]), chance.choice([1, 1, 3])
     factor = chance.choice([0.1, 0.9, 1, 1.1, 10])
-    ids = [f"repeat:tick:{1000 * planned * run}" for run in range(9)]
-    events = [Event((5 - run) * planned * factor, "active", ids[run]) for run in range(5)]
+    ids = [f"repeat:tick:{1000 * planned * turn}" for turn in range(9)]
+    events = [Event((5 - turn) * planned * factor, "active", ids[turn]) for turn in range(5)]
     history = History(events, delayed=[Job(job) for job in ids[5 : 5 + pending]])
     scheduler = Scheduler(b"tick", 0, every=1000 * planned * (seed % 2), pattern=b"* * * * *")
     (samples,) = queue(DRAINED, history=history, schedulers=[(scheduler, "repeat:tick:")])
     ((fact, is_unusual),) = vitals.of_queue(samples)
     assert f"has {pending} pending job" in fact
     assert is_unusual == (pending > 1 or factor in (0.1, 10))
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("workers", [[], [WORKER]])
+@pytest.mark.parametrize("longest", [None, 1, 30, 300])
+@pytest.mark.parametrize("busy", [3, 50])
+def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(workers, longest, busy):
+    completed = [Job("0", started=99 + longest, finished=99)] if longest else []
+    samples = queue(CALM, history=History(completed=completed), standstill=Standstill(busy=busy))
+    producer = replace(WORKER, name="", command="evalsha", flags="N")
+    result = run.judge_server(Spec(), sight(queues=samples, clients=[producer, *workers]))
+    is_usual = bool(workers) and busy <= 2 * (longest or 0)
+    assert (result.jobs_now, result.found) == ("ok" if is_usual else "unknown", ())
+
+
+@pytest.mark.pure
+def test_workers_that_came_after_the_last_stall_decide_no_cause():
+    history = History(failed=[Job("1", started=70, finished=70, stalls=2, error=STALLED)])
+    finding = only(sight(queues=queue(FAILED, history=history), clients=[replace(WORKER, age=60)]))
+    assert "event loop of the former workers, or they were killed" in finding.in_brief().why
 
 
 async def add_large(url):

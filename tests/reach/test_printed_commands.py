@@ -191,7 +191,7 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
             commands = printed_commands(output)
             assert commands, output
             for command in commands:
-                type_in(target, command)
+                type_in(target, command.replace(" SIZE", " 256mb"))
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
         assert not target.call(QUEUE, "HEXISTS", f"bull:{QUEUE}:meta", "paused")
         assert b"noeviction" in target.call(QUEUE, "CONFIG", "GET", "maxmemory-policy")

@@ -170,6 +170,8 @@ class Diagnoses(Struct, frozen=True):
     facts: Sequence[tuple[str, str]] = ()
     """What is unusual, whatever its cause: each a place as in `Diagnosis.place`, and a text."""
     commands: Commands = PLAIN
+    doubtful: Sequence[str] = ()
+    """The queues whose jobs wait behind active ones that may hang, or may have no worker."""
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
 
@@ -179,11 +181,11 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def jobs_now(self) -> str:
-        """`trouble` if something is wrong now, `ok` if all queues were seen, else `unknown`."""
+        """`trouble` if something is wrong now, `ok` if that is ruled out, else `unknown`."""
         if self.is_wrong_now:
             return "trouble"
         is_hidden = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
-        return "unknown" if is_hidden or not self.queues else "ok"
+        return "unknown" if is_hidden or self.doubtful or not self.queues else "ok"
 
     @property
     def is_wrong_now(self) -> bool:

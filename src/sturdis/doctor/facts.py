@@ -233,6 +233,12 @@ class QueueSamples(Struct, frozen=True):
         )
 
     @property
+    def may_hang(self) -> bool:
+        """Whether jobs wait behind active ones that have run twice as long as any recent job."""
+        longest = max(self.history.durations if self.history else (), default=0)
+        return self.stands_still and (self.standstill.busy or 0) > 2 * longest
+
+    @property
     def has_lost_its_mark(self) -> bool:
         """Whether the `stalled-check` key, which workers renew, was missing at every read."""
         # A single miss may be a renewal.

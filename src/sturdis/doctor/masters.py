@@ -119,6 +119,7 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
         ),
         queues=[queue for node in nodes for queue in node.queues],
         facts=[fact for node in nodes for fact in node.facts],
+        doubtful=[place for node in nodes for place in node.doubtful],
         last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
     )
 

@@ -4,7 +4,7 @@ import dataclasses
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from sturdis import errors
 from sturdis.cli.shared import findings
@@ -31,8 +31,12 @@ FACTS_SHOWN = 8
 ACCOUNTS = 5
 """Maximum number of accounts without --verbose. Further troubles get a line each."""
 
-EVIDENCE_LINES = 4
-"""Lines of a finding's evidence without --verbose, before they are wrapped."""
+DETAILS = ((4, 4, True), (4, 4, False), (3, 1, False), (2, 0, False))
+"""Without --verbose, the first that fits applies: the lines of a finding's evidence, the facts of
+its queue, and whether further findings of that queue get their cure."""
+
+ACCOUNT_LINES = 14
+"""Room for one account, beside the first and the last lines of the answer."""
 
 HEALTHY_LINES, INCIDENT_LINES, CAUSE_LINE = 8, 20, 8
 """Without --verbose, what is not wrong now fills the answer only up to these many lines, and the
@@ -114,12 +118,15 @@ def _answer(result: Diagnoses) -> str:
         troubled = len(_places(present))
         return f"{troubled:,} of {queues} {'is' if troubled == 1 else 'are'} in trouble"
     if result.coverage is None:  # only a log or a folder
-        return f"{result.target} shows trouble" if present else f"{NO_SERVER}; {result.counts}"
+        trouble = f"{result.target} shows trouble; no server was examined"
+        return trouble if present else f"{NO_SERVER}; {result.counts}"
     if present:
         return "jobs are in trouble"
     if result.jobs_now == "unknown":
         is_empty = result.coverage.is_complete and not result.queues
         reason = "this server has no queue" if is_empty else "not everything was visible"
+        if result.doubtful:
+            reason = f"those of {listed(result.doubtful, MAX_QUEUES_IN_HEADLINE)} stand still"
         return f"whether jobs run is unknown: {reason}"
     age = result.last_completion
     pulse = f"the last job completed {lasting(age)} ago" if age else "no job was seen to complete"
@@ -146,7 +153,10 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     present = [diagnosis for diagnosis in result.found if diagnosis.is_wrong_now]
     if result.coverage is None:  # the risks of a log or a folder are what was asked for
         present = present or [*result.found]
-    accounts, told = _accounts(result, present)
+    for detail in DETAILS:
+        accounts, told = _accounts(result, present, detail)
+        if all(account.count("\n") < ACCOUNT_LINES for account in accounts):
+            break
     lines = [findings.entry(gap) for gap in _gaps(result) if result.jobs_now == "unknown"]
     risks = [diagnosis for diagnosis in result.found if diagnosis not in present]
     if settings := {risk.id for risk in risks} & SETTINGS:
@@ -162,7 +172,7 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
         optional += _notes(result)
     last = _summary(result, f"{result.counts}; --verbose shows all")
     used = "\n\n".join(("answer", *accounts, "\n".join((*lines, last)))).count("\n") + 1
-    room = (INCIDENT_LINES if present else HEALTHY_LINES) - used
+    room = (INCIDENT_LINES if present or result.doubtful else HEALTHY_LINES) - used
     for printed in map(findings.entry, optional):
         if (height := printed.count("\n") + 1) <= room:
             lines.append(printed)
@@ -171,29 +181,37 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     yield "\n".join((*lines, last))
 
 
-def _accounts(result: Diagnoses, present: Sequence[Diagnosis]) -> tuple[list[str], set[str]]:
+def _accounts(
+    result: Diagnoses, present: Sequence[Diagnosis], detail: tuple[int, int, bool]
+) -> tuple[list[str], set[str]]:
     """Return an account for each queue and for the server, and the places that they cover.
 
     Only the worst finding of each is explained. The others follow it in a line each.
     """
     accounts: list[str] = []
     positions: dict[str, int] = {}
-    for group in _grouped(diagnosis.in_brief() for diagnosis in present):
+    most_evidence, most_facts, has_steps = detail
+    for group in _grouped(_shortened(diagnosis, most_evidence) for diagnosis in present):
         subjects = _places(group) or [group[0].id if group[0].losses else ""]
         if len(accounts) >= ACCOUNTS or all(subject in positions for subject in subjects):
-            line = findings.entry(_line(group[0].severity.value, group))
-            accounts[positions.get(subjects[0], -1)] += f"\n{line}"
+            line = _line(group[0].severity.value, group)
+            if has_steps and len(group) == 1:  # whole, since a step may need the next one
+                line = dataclasses.replace(line, do=group[0].do)
+            accounts[positions.get(subjects[0], -1)] += f"\n{findings.entry(line)}"
             continue
         positions |= dict.fromkeys(subjects, len(accounts))
         facts = [fact for place, fact in result.facts if place == subjects[0] and place]
-        entries = (_with_facts(entry, facts) for entry in _entries(group))
+        entries = (_with_facts(entry, facts[:most_facts]) for entry in _entries(group))
         accounts.append("\n\n".join(findings.entry(entry, CAUSE_LINE - 2) for entry in entries))
     return accounts, set(positions)
 
 
+def _shortened(diagnosis: Diagnosis, lines: int) -> Diagnosis:
+    return replace(diagnosis.in_brief(), seen="\n".join(diagnosis.seen.split("\n")[:lines]))
+
+
 def _with_facts(entry: Entry, facts: Sequence[str]) -> Entry:
-    evidence = entry.seen.split("\n")[:EVIDENCE_LINES]
-    return dataclasses.replace(entry, seen="\n".join((*evidence, *facts[:EVIDENCE_LINES])))
+    return dataclasses.replace(entry, seen="\n".join((entry.seen, *facts)))
 
 
 def _facts(result: Diagnoses, told: Collection[str] = ()) -> Iterator[str]:

@@ -82,6 +82,7 @@ def _recovery(
     """Return whether anybody will recover a queue's stalled jobs: severity, reason and advice."""
     workers, mark = activity.workers_of(queue.queue), queue.standstill.checked
     library = library_of(queue, activity)
+    oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
     if mark is not None and mark > LOCK_SECONDS:
         when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
         why = f"No worker checks for stalled jobs while the last check's mark exists; it {when}."
@@ -90,8 +91,14 @@ def _recovery(
         do = f"{unmark}    allows the next check; then restart the workers\n{lower}"
         return Severity.SERIOUS, why, do
     if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
-        return Severity.SERIOUS, *_checks_are_off(queue, library)
-    if workers and not any(worker.has_fetched for worker in workers) and queue.has_lost_its_mark:
+        why, do = _checks_are_off(queue, library)
+        if oldest <= CHECK_SECONDS:  # their first check may have met a predecessor's mark
+            why = f"The workers are new, and may check for stalled jobs within {CHECK_SECONDS} s."
+            do = f"wait a minute; if the jobs still have no lock, {do}"
+        return Severity.SERIOUS, why, do
+    worked = queue.history.last_work if queue.history else None
+    has_fetched = any(worker.has_fetched for worker in workers) or (worked or math.inf) < oldest - 1
+    if workers and not has_fetched and queue.has_lost_its_mark:
         why = (
             "Workers have connected, but have neither asked for a job nor checked for stalled "
             "ones. Their other connection may hang, as after a lost node."

@@ -256,6 +256,8 @@ def _stalling(
         )
         return
     facts = _stall_facts(history, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
+    if workers and max(worker.age or HOUR for worker in workers) < newest - SAME_TIME_SECONDS:
+        facts = facts or ["replaced"]
     causes, deciding = likely_causes(kinds.load()["stalled"], facts)
     yield Diagnosis(
         "jobs.stalling",

@@ -14,7 +14,7 @@ from sturdis.doctor.judge.waiting import RESTART, limit_option
 from sturdis.doctor.judge.workers import CLOCK_SECONDS
 from sturdis.replies import counted_memory
 from sturdis.report import Severity
-from sturdis.units import lasting, lasting_precisely, printable
+from sturdis.units import counted, lasting, lasting_precisely, printable
 
 BACKLOG_SECONDS = 15
 """Waiting jobs are a backlog only if fetching them all takes at least this long."""
@@ -118,7 +118,7 @@ def backlog(
     evidence += (
         f"; it drains in about {lasting(waiting / net)}" if net > 0 else "; it does not shrink"
     )
-    if net <= 0 or waiting / net < DRAIN_SECONDS:
+    if net <= 0 or waiting / net < DRAIN_SECONDS or queue.may_hang:
         return f"{evidence}. {cause}"
     what = "a backlog drains slowly"
     return Diagnosis("queue.backlog", Severity.MINOR, what, evidence, cause, watch, since=began)
@@ -187,7 +187,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
 
 
 def _capacity(history: History, active: int, workers: int, throughput: Rates) -> str:
-    text = f"Active jobs: {active}" + (f", on {workers} workers." if workers else ".")
+    text = f"Active jobs: {active}" + (f", on {counted(workers, 'worker')}." if workers else ".")
     # Jobs from before the backlog may have been faster, which is often its cause.
     window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:

@@ -8,6 +8,7 @@ from sturdis.bullmq.schedulers import Scheduler
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import FEW, History
 from sturdis.doctor.judge import outcomes, refusals
+from sturdis.facts import Unseen
 from sturdis.units import counted, human_bytes, lasting, lasting_precisely, printable
 
 LARGE_BYTES = 100 << 10
@@ -69,6 +70,16 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
 
 def _median_gap(times: Sequence[float]) -> float:
     return median(later - earlier for earlier, later in pairwise(sorted(times)))
+
+
+def doubtful(activity: ServerActivity) -> Iterator[str]:
+    """Yield the queues that stand still, although it is too early for a finding."""
+    for queue in activity.seen_queues:
+        has_worker = activity.workers_of(queue.queue) or activity.nameless_workers
+        is_deserted = queue.stands_still and not (has_worker or queue.after.is_paused)
+        is_deserted &= not isinstance(activity.clients, Unseen)
+        if (queue.may_hang or is_deserted) and queue.expected.accepted_wait is None:
+            yield queue.name
 
 
 def last_completion(queues: Sequence[QueueSamples]) -> float | None:

@@ -30,6 +30,7 @@ FACTS = {
     "evicted": "the target has evicted keys",
     "no_evictions": "the target has evicted no key",
     "survived": "the workers stayed alive",
+    "replaced": "the workers were restarted after the last stall",
     "no_flush": "the target has not been flushed",
     "master": "the target is a master",
     "replica": "the target is a replica",
