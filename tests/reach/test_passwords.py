@@ -130,7 +130,7 @@ def test_rejects_two_passwords(closed, tmp_path):
 def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
     asked = sturdis("verify", closed.replace("//", "//:s3cr3t%20%C3%BC@")).stdout
-    assert f"do:   sturdis cli --target {closed} --password-file - config set " in asked
+    assert f" sturdis cli --target {closed} --password-file - config set " in asked
     read = sturdis("verify", closed, "--password-file", path).stdout
     assert f"--password-file '{path}' config set " in read
     assert SECRET not in asked + read

@@ -127,7 +127,7 @@ def test_hostile_names_cannot_escape_printed_commands(tmp_path):
         up.cli("lpush", f"{queue}:wait", f"9{EVIL}", "77", "77")
         up.cli("hset", f"{queue}:77", "data", "{}")
         up.cli("hset", f"{queue}:5{EVIL}", "data", "{}")
-        told = sturdis("doctor", up.url).stdout
+        told = sturdis("doctor", "-v", up.url).stdout
         commands = [
             line[line.index("sturdis cli") :].split("    ")[0]
             for line in told.splitlines()

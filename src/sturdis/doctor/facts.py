@@ -206,6 +206,11 @@ class QueueSamples(Struct, frozen=True):
         return str(self.queue)
 
     @property
+    def failed_jobs(self) -> int:
+        """How many failed jobs are kept."""
+        return self.after.counts.get("failed", 0)
+
+    @property
     def is_at_concurrency(self) -> bool:
         """Whether as many jobs were active as the global concurrency allows."""
         limit = self.history.limits.concurrency if self.history else 0

@@ -172,6 +172,11 @@ class History(Struct, frozen=True):
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
 
     @property
+    def overdue(self) -> float:
+        """Seconds since the earliest delayed job became due; 0 if none is."""
+        return max((0, *(-job.due for job in self.delayed if job.due is not None)))
+
+    @property
     def jobs(self) -> Sequence[Job]:
         """All sampled jobs."""
         return (*self.pending, *self.completed, *self.failed)

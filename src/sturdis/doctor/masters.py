@@ -43,10 +43,9 @@ def observe(
     from concurrent.futures import ThreadPoolExecutor
 
     def sample(master: Address) -> RunningServer | AccessError | TargetError:
+        node = _as_node(cluster, master)
         try:
-            return observe_server.observe(
-                _as_node(cluster, master), has_spec=has_spec, routine=routine
-            )
+            return observe_server.observe(node, has_spec=has_spec, routine=routine)
         except (AccessError, TargetError) as error:
             return error
 
@@ -77,13 +76,11 @@ def _with_workers(
     activity: ServerActivity | Unseen, nodes: Sequence[RunningServer]
 ) -> ServerActivity | Unseen:
     """Add workers listed only by other nodes: a cluster client sends CLIENT SETNAME to any node."""
-    if isinstance(activity, Unseen):
-        return activity
-    if isinstance(activity.clients, Unseen) or isinstance(activity.queues, Unseen):
+    if isinstance(activity, Unseen) or isinstance(activity.clients, Unseen):
         return activity
     activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
     clients = [*activity.clients]
-    for samples in activity.queues:
+    for samples in activity.seen_queues:
         if not activity.named_for(samples.queue):
             for other in activities:
                 clients += other.named_for(samples.queue)
@@ -93,18 +90,13 @@ def _with_workers(
 def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
     """Return the problems of a cluster; each names its master, unless it concerns all."""
     named = [(node_name(node.target), node) for node in nodes]
-    shared = {
-        finding.id: finding
-        for node in nodes
-        for finding in node.found
-        if finding.id in OF_THE_CLUSTER
-    }
-    per_node = [
-        structs.replace(finding, node=name)
-        for name, node in named
-        for finding in node.found
-        if finding.id not in OF_THE_CLUSTER
-    ]
+    shared, per_node = {}, []
+    for name, node in named:
+        for finding in node.found:
+            if finding.id in OF_THE_CLUSTER:
+                shared[finding.id] = finding
+            else:
+                per_node.append(structs.replace(finding, node=name))
     unseen = (
         *(Unseen(f"{name}: {gap.reason}", gap.ids) for name, node in named for gap in node.unseen),
         *(Unseen(f"{node_name(name)}: {why}", ("masters",)) for name, why in unreached.items()),

@@ -84,8 +84,7 @@ def longest_wait(queue: QueueSamples) -> float:
     entered = {event.job: event.age for event in history.of_kind("waiting") if event.detail}
     jobs = (*history.waiting, *history.prioritized)
     waits = [entered.get(job.id, job.waited) for job in jobs] or [queue.standstill.waited]
-    overdue = (-job.due for job in history.delayed if job.due is not None)
-    return max((*waits, *overdue))
+    return max(*waits, history.overdue)
 
 
 def _is_expected(
@@ -159,7 +158,7 @@ def any_failure(
 def failure_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     """Return how to see a queue's failed jobs, and to run them again."""
     retry = retry_advice(queue, commands, *filters)
-    if not queue.after.counts.get("failed"):
+    if not queue.failed_jobs:
         return f"look for their errors in the workers' log; {retry}"
     find = queue_task(commands, "find", queue.queue, "--state", "failed", *filters)
     return f"{find}    shows them with their errors; remove the cause\n{retry}"

@@ -56,8 +56,8 @@ def _unreported(queue: QueueSamples) -> list[FailureGroup]:
 
 
 def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
-    if kept := queue.after.counts.get("failed", 0):
-        head = f"{counted(kept, 'failed job')} will not run again without a retry"
+    if queue.failed_jobs:
+        head = f"{counted(queue.failed_jobs, 'failed job')} will not run again without a retry"
     else:
         head = "jobs have failed and are not kept, so only their producer can add them again"
     share = outcomes.failure_share(queue)

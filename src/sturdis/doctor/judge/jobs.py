@@ -86,7 +86,9 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
             finding_ids.setdefault(queue, set()).add(finding.id)
     if (more := len(notes) - NOTES_SHOWN) > 0:
         notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
-    notes += failed.notes(_without_abandoned(queues, activity), finding_ids, commands)
+    left = {queue.queue for queue in abandoned.unused_queues(activity)}
+    used = [queue for queue in queues if queue.queue not in left or queue.failed_jobs]
+    notes += failed.notes(used, finding_ids, commands)
     notes += workers.second_workers(queues, activity)
     unused = activity.unused_by_producers
     # Adds that the server refuses leave no job either.
@@ -111,16 +113,6 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
     if isinstance(activity.check, KeyCheck) and queues:
         notes += integrity.coverage_note(activity.check, commands)
     return tuple(notes)
-
-
-def _without_abandoned(
-    queues: Sequence[QueueSamples], activity: ServerActivity
-) -> list[QueueSamples]:
-    """Return the queues that are in use or have failed jobs."""
-    unused = {queue.queue for queue in abandoned.unused_queues(activity)}
-    return [
-        queue for queue in queues if queue.queue not in unused or queue.after.counts.get("failed")
-    ]
 
 
 def is_only_paused(activity: ServerActivity) -> bool:

@@ -72,10 +72,11 @@ def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
 
 def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append the largest memory consumers to a diagnosis's evidence."""
-    lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN]), _overhead(activity)]
-    if activity.skipped:
-        lines.append(activity.skipped)
-    return replace(diagnosis, seen="\n".join(lines))
+    buffers = human_bytes(activity.number("mem_clients_normal"))
+    ratio = activity.after.get("mem_fragmentation_ratio", "?")
+    lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
+    lines += (f"client buffers: {buffers}; fragmentation: {ratio}", activity.skipped)
+    return replace(diagnosis, seen="\n".join(filter(None, lines)))
 
 
 def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
@@ -128,12 +129,6 @@ def _largest(activity: ServerActivity) -> list[MemoryShare]:
 def _line(share: MemoryShare) -> str:
     error = f" ± {human_bytes(share.error)}" if share.error else ""
     return f"{share.what}: {share.count} take {human_bytes(share.size)}{error}"
-
-
-def _overhead(activity: ServerActivity) -> str:
-    buffers = human_bytes(activity.number("mem_clients_normal"))
-    ratio = activity.after.get("mem_fragmentation_ratio", "?")
-    return f"client buffers: {buffers}; fragmentation: {ratio}"
 
 
 def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:

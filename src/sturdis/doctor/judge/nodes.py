@@ -341,19 +341,19 @@ def off(
             pod nor its volume.
     """
     node = _found(named, deployment.commands)
-    is_here = _is_on(deployment, named.name)
+    pod = deployment.state.pod
+    is_here = pod is not None and pod["spec"].get("nodeName") == named.name
     _refuse_running(named.name, node, deployment, is_here=is_here)
     warnings = () if is_here else (_elsewhere(named.name, deployment),)
     if is_here and isinstance(deployment.answers, Unseen):
         name, why = _pod_name(deployment), deployment.answers.reason
         warnings = (f"pod {name} could not be asked, and may still be running: {why}",)
-    pod = deployment.state.pod if is_here else None
     return NodeOffPlan(
         named.name,
         deployment.target,
         is_declared(node),
         _pod_name(deployment),
-        None if pod is None else pod["metadata"]["uid"],
+        pod["metadata"]["uid"] if pod and is_here else None,
         _evidence(deployment, node),
         named.pods,
         seconds,
@@ -374,11 +374,6 @@ def _found(named: NamedNode, commands: Commands) -> Manifest:
         why=f"its nodes are {', '.join(named.names)}" if named.names else "it has no nodes at all",
         do=f"did you mean {close[0]}?" if close else f"{listing}    lists them",
     )
-
-
-def _is_on(deployment: DeploymentFacts, name: str) -> bool:
-    pod = deployment.state.pod
-    return pod is not None and pod["spec"].get("nodeName") == name
 
 
 def _refuse_running(

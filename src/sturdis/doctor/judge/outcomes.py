@@ -153,7 +153,7 @@ def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
     """Return the jobs in `failed` grouped by error; sampled failures if the set was not read."""
     if queue.failed_groups is not None:
         return queue.failed_groups
-    return grouped(failures_of(queue)) if queue.after.counts.get("failed") else ()
+    return grouped(failures_of(queue)) if queue.failed_jobs else ()
 
 
 def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
@@ -174,7 +174,7 @@ def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
 
 def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     """Return how to run the failed jobs of a queue again."""
-    if not queue.after.counts.get("failed"):
+    if not queue.failed_jobs:
         return (
             "no failed job is kept, as with removeOnFail or after a clean; restore the file of "
             "`queues clean` if there is one, and otherwise their producer has to add them again"
@@ -206,7 +206,7 @@ def group_lines(
         yield left_out(others)
         if kept:
             yield f"{queue_task(commands, 'show', queue.queue)}    shows more"
-    if (unread := queue.after.counts.get("failed", 0) - sum(kept.values())) > 0:
+    if (unread := queue.failed_jobs - sum(kept.values())) > 0:
         yield not_read(unread)
 
 
@@ -386,7 +386,7 @@ def _failing(
         f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
     )
     history, last = queue.history or History(), failures[0].age if failures else share.last
-    if not queue.after.counts.get("failed"):
+    if not queue.failed_jobs:
         errors = group_lines(queue, recent, commands, shown=2) if len(recent) > 1 else ()
         do = "\n".join((f"remove the cause; {retry_advice(queue, commands)}", *errors))
     else:

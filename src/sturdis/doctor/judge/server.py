@@ -491,7 +491,8 @@ def diagnose_cut_writes(
     if facts.provider and not facts.provider.is_container:  # its files are the provider's
         return
     logged = read_log(log)
-    if info.get("aof_last_write_status") != "ok" or _is_read(files) or logged.is_repaired:
+    is_read = isinstance(files, DataFiles) and not files.unread
+    if info.get("aof_last_write_status") != "ok" or is_read or logged.is_repaired:
         return
     if not logged.line and not is_likely(info):
         return
@@ -514,7 +515,3 @@ def diagnose_cut_writes(
         "memory is intact.",
         f"{commands.redis('bgrewriteaof')}    at once, before any restart; or {heal}" + reset,
     )
-
-
-def _is_read(files: DataFiles | NotVisible | Unseen) -> bool:
-    return isinstance(files, DataFiles) and not files.unread

@@ -38,7 +38,7 @@ def of_queue(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
         fact = f"job {printable(job.id)} has had {starts}{counted(job.stalls, 'stall')}"
         yield fact, job.stalls > 0 and (job.started or 0) < outcomes.DAY
     if failures := outcomes.failures_of(queue):
-        age, kept = failures[0].age, queue.after.counts.get("failed", 0)
+        age, kept = failures[0].age, queue.failed_jobs
         fact = f"{counted(kept, 'failed job')} kept; " if kept else ""
         fact += f"the last failure was {lasting(age)} ago; {outcomes.completed_since(history, age)}"
         yield fact, age < outcomes.DAY

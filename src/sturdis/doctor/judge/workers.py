@@ -82,10 +82,9 @@ def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
 def unserved_for(queue: QueueSamples) -> float | None:
     """Return for how many seconds a job has waited while none was fetched; None if unknown."""
     still, history = queue.standstill, queue.history or History()
-    overdue = (-job.due for job in history.delayed if job.due is not None)
     # A job with a delay was added long before it began to wait.
     ready = max((job.waited for job in history.waiting), default=still.waited)
-    waited = max((ready, *overdue))
+    waited = max(ready, history.overdue)
     ages = (age for age in (still.finished, history.last_work) if age is not None)
     return min((waited, *ages)) if waited > 0 else None
 
@@ -130,9 +129,7 @@ def _ignores_jobs(queue: QueueSamples) -> bool:
     history, still = queue.history, queue.standstill
     if history is None or history.checked is None or still.checked is None:
         return False
-    overdue = (-job.due for job in history.delayed if job.due is not None)
-    waited = max((still.waited, *overdue))
-    worked = history.last_work
+    waited, worked = max(still.waited, history.overdue), history.last_work
     return history.checked + 2 < waited and (worked is None or worked > history.checked + 2)
 
 

@@ -118,11 +118,8 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
     """
     agreed = commands.sturdis("doctor", "--heal", "--yes")
     if seen.state is WriteState.TAKES:
-        return (
-            HealPlan(seen.target, CUT_SHORT, agreed, is_refusing=False)
-            if seen.is_cut_short
-            else None
-        )
+        rewrite = HealPlan(seen.target, CUT_SHORT, agreed, is_refusing=False)
+        return rewrite if seen.is_cut_short else None
     if seen.state is WriteState.OTHER or not seen.is_on:
         why = seen.reply if seen.is_on else f"{seen.reply}; its append-only file is off"
         raise TargetError(

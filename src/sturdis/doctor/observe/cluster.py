@@ -56,9 +56,8 @@ def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> Conta
 def _disk(output: str) -> Filesystem | Unseen:
     match whole_numbers(output):
         case free, blocks, unused, size:
-            return Filesystem(
-                free * size, (blocks - unused + free) * size
-            )  # without the blocks reserved for root, as df counts
+            # Without the blocks reserved for root, as df counts.
+            return Filesystem(free * size, (blocks - unused + free) * size)
     return Unseen(f"stat -f in the container: {output.strip() or 'no output'}")
 
 
@@ -203,14 +202,18 @@ class ClusterObserver:
         pod = self.cluster.get(place.pod)
         node = self._node_of(pod)
         is_silent = isinstance(node, dict) and nodes.is_silent(node)
-        kubelet_error = "" if is_silent else self._kubelet_error(pod)
+        container, kubelet_error = place.container, ""
+        is_running = pod is not None and _is_running(pod, container)
+        if is_running and not is_silent:
+            kubelet_error = reachability.kubelet_error(self.cluster, place.pod, container)
         is_lost = is_silent or bool(kubelet_error)
         owner = self._get(Ref(STATEFUL_SET, self.spec.name, self.spec.namespace))
         claim = self._get(place.claim)
         if pod is None and owner is None and claim is None:
             kubernetes_pod.find_pod(self.cluster, place)  # raises cluster.no_pod
-        is_up = pod is not None and not is_lost and _is_running(pod, place.container)
+        is_up = is_running and not is_lost
         server, activity = self._server(routine) if is_up else (NO_POD, NOT_SAMPLED)
+        inside = look_inside(self.cluster, self.spec, place.pod, container) if is_up else NO_POD
         all_nodes = self._seen(NODE)
         facts = DeploymentFacts(
             target=f"{place.pod} in namespace {place.pod.namespace} of {self.cluster.name}",
@@ -226,16 +229,11 @@ class ClusterObserver:
             server=server,
             activity=activity,
             log=self._log(pod) if is_up and pod else "",
-            inside=self._inside() if is_up and pod else NO_POD,
+            inside=inside,
             kubelet_error=kubelet_error,
         )
         stranded = () if self._on_node else tuple(self._stranded(facts))
         return replace(facts, stranded=stranded, unseen=tuple(self._unseen))
-
-    def _kubelet_error(self, pod: Manifest | None) -> str:
-        if pod is None or not _is_running(pod, self.place.container):
-            return ""
-        return reachability.kubelet_error(self.cluster, self.place.pod, self.place.container)
 
     def _state(
         self, owner: Manifest | None, pod: Manifest | None, claim: Manifest | None, *, is_lost: bool
@@ -289,8 +287,7 @@ class ClusterObserver:
         return [attachment for attachment in attachments if _volume_of(attachment) == volume]
 
     def _answers(self, pod: Manifest) -> bool | Unseen:
-        may_start_pod = bool(self._on_node)
-        return reachability.answers(self.cluster, self.spec, pod, may_start_pod=may_start_pod)
+        return reachability.answers(self.cluster, self.spec, pod, may_start_pod=bool(self._on_node))
 
     def _server(
         self, routine: Routine | None
@@ -314,9 +311,6 @@ class ClusterObserver:
         return kubernetes_pod.log(
             self.cluster, pod, self.place.container, lines=kubernetes_pod.LAST_LINES
         )
-
-    def _inside(self) -> ContainerFacts | Unseen:
-        return look_inside(self.cluster, self.spec, self.place.pod, self.place.container)
 
 
 def _there(manifest: Manifest | Unseen | None) -> Manifest | None:

@@ -93,8 +93,10 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     """Add failures and duplicate jobs to the samples of as many queues as there is time for."""
     by_queue = {sample.queue: sample for sample in samples}
     now_ms = observe_history.server_ms(link)
-    failing = sorted(filter(_may_have_failures, samples), key=lambda sample: -_kept(sample))
-    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, sum(map(bool, map(_kept, samples)))))
+    failing = [sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)]
+    failing.sort(key=lambda sample: -sample.failed_jobs)
+    keeping = sum(sample.failed_jobs > 0 for sample in samples)
+    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, keeping))
     limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
     end = time.monotonic() + FAILURE_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < end, failing):
@@ -133,27 +135,19 @@ def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
     return replace(sample, schedulers=prefixes)
 
 
-def _kept(sample: QueueSamples) -> int:
-    return sample.after.counts.get("failed", 0)
-
-
-def _may_have_failures(sample: QueueSamples) -> bool:
-    return bool(_kept(sample)) or _has_unread_failures(sample)
-
-
 def _has_unread_failures(sample: QueueSamples) -> bool:
     """Return whether older, unread events may be the only record of a queue's failed jobs."""
     history = sample.history
     if history is None or sample.after.events <= len(history.events):
         return False
     jobs = (*history.pending, *history.completed)
-    return any(job.drops_failure for job in jobs) or not (jobs or _kept(sample))
+    return any(job.drops_failure for job in jobs) or not (jobs or sample.failed_jobs)
 
 
 def _with_failures(
     link: Link, sample: QueueSamples, limit: int, now_ms: int, end: float
 ) -> QueueSamples:
-    if _kept(sample):
+    if sample.failed_jobs:
         jobs = failed.newest(link, sample.queue, limit, now_ms)
         in_time = takewhile(lambda _job: time.monotonic() < end, jobs)
         sample = replace(sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), in_time)))
