@@ -7,13 +7,13 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any
 
 import httpx2
 import msgspec
 
 from sturdis.commands import PLAIN, Commands
-from sturdis.errors import ClusterError, UsageError
+from sturdis.errors import ClusterError, UsageError, suppress_codes
 from sturdis.kubernetes import errors, helm, owners
 from sturdis.kubernetes.rights import Right
 from sturdis.kubernetes.session import ANSWER_SECONDS, Session, path, root, selecting
@@ -75,9 +75,6 @@ class Cluster(AbstractContextManager["Cluster"]):
         """
         return self._session.stream(where, **request)
 
-    def __enter__(self) -> Self:
-        return self
-
     def __exit__(self, *_error: object) -> None:
         self._session.close()
 
@@ -87,12 +84,9 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: It cannot be read.
         """
-        try:
+        with suppress_codes("cluster.not_found"):
             return self._session.json("get", ref)
-        except ClusterError as error:
-            if error.code == "cluster.not_found":
-                return None
-            raise
+        return None
 
     def list(
         self,
@@ -112,9 +106,8 @@ class Cluster(AbstractContextManager["Cluster"]):
         items: list[Manifest] = []
         while True:
             answer = self._session.json("list", ref, params=params)
-            # The items of a list lack these two fields.
-            type_meta = {"apiVersion": kind.api_version, "kind": kind.kind}
-            items += [type_meta | item for item in answer.get("items") or ()]
+            # The items of a list lack apiVersion and kind.
+            items += [kind.manifest() | item for item in answer.get("items") or ()]
             continue_token = (answer.get("metadata") or {}).get("continue")
             if not continue_token:
                 return items
@@ -187,11 +180,8 @@ class Cluster(AbstractContextManager["Cluster"]):
         options["propagationPolicy"] = "Orphan" if orphan else "Background"
         options |= {"gracePeriodSeconds": 0} if at_once else {}
         options |= {"preconditions": {"uid": uid}} if uid is not None else {}
-        try:
+        with suppress_codes("cluster.not_found"):
             self._session.json("delete", ref, body=options)
-        except ClusterError as error:
-            if error.code != "cluster.not_found":
-                raise
 
     def watch(
         self,
@@ -249,12 +239,9 @@ class Cluster(AbstractContextManager["Cluster"]):
         """
         params = {"container": container, "tailLines": str(lines)}
         params |= {"previous": "true"} if previous else {}
-        try:
+        text = ""
+        with suppress_codes("cluster.not_found", "cluster.refused"):  # it has not started yet
             text = self._session.send("GET", f"{path(pod)}/log", "get", pod, params=params).text
-        except ClusterError as error:
-            if error.code in {"cluster.not_found", "cluster.refused"}:  # it has not started yet
-                return ""
-            raise
         # the container has restarted since, so try its current log
         if text.startswith(REMOVED_LOG):
             return self.log(pod, container, lines=lines) if previous else ""
@@ -269,11 +256,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         plural, _, subresource = kind.plural.partition("/")
         right = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
         right |= {"subresource": subresource} if subresource else {}
-        review = {
-            "apiVersion": REVIEW.api_version,
-            "kind": REVIEW.kind,
-            "spec": {"resourceAttributes": right},
-        }
+        review = REVIEW.manifest(spec={"resourceAttributes": right})
         answer = self._session.json("create", Ref(REVIEW, ""), body=review)
         return bool(answer["status"]["allowed"])
 
@@ -300,13 +283,10 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: The API server does not answer.
         """
-        try:
+        with suppress_codes("cluster.not_found"):
             served = self._session.document(root(kind), "resources")
-        except ClusterError as error:
-            if error.code == "cluster.not_found":
-                return False
-            raise
-        return any(resource["name"] == kind.plural for resource in served["resources"])
+            return any(resource["name"] == kind.plural for resource in served["resources"])
+        return False
 
     def proxied(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
         """Return what a pod or Service serves at a path of the API server's proxy.
@@ -357,12 +337,9 @@ def connect(
 
 def _stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
     """Return the deployment's StatefulSet; None if it is missing or the user may not read it."""
-    try:
+    with suppress_codes("cluster.forbidden"):
         return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
-    except ClusterError as error:
-        if error.code != "cluster.forbidden":
-            raise
-        return None
+    return None
 
 
 def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
@@ -371,12 +348,9 @@ def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Co
     if not release:
         return spec
     namespace = live["metadata"]["annotations"].get(helm.RELEASE_NAMESPACE, spec.namespace)
-    try:
+    secrets = []
+    with suppress_codes("cluster.forbidden"):
         secrets = cluster.list(SECRET, namespace, labels=helm.deployed_labels(release))
-    except ClusterError as error:
-        if error.code != "cluster.forbidden":
-            raise
-        return spec
     if not secrets:
         return spec
     return helm.as_installed(spec, secrets[-1], keep_environment=commands.environment is not None)

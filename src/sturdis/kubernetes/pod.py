@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from sturdis.commands import Commands
-from sturdis.errors import AccessError, ClusterError
+from sturdis.errors import AccessError, ClusterError, suppress_codes
 from sturdis.facts import Machine, NotVisible, PingFromPod, Unseen, commit_room, meminfo_sum
 from sturdis.kubernetes import errors, streams
 from sturdis.kubernetes.api import Cluster
@@ -295,12 +295,9 @@ def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
     Raises:
         ClusterError: The API server does not answer.
     """
-    try:
+    with suppress_codes("cluster.forbidden"):
         return tuple(cluster.list(EVENT, namespace))
-    except ClusterError as error:
-        if error.code != "cluster.forbidden":
-            raise
-        return ()
+    return ()
 
 
 def logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
@@ -331,12 +328,9 @@ def log(
         ClusterError: The API server does not answer.
     """
     ref = Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
-    try:
+    with suppress_codes("cluster.forbidden"):
         return cluster.log(ref, container, lines=lines, previous=previous)
-    except ClusterError as error:
-        if error.code != "cluster.forbidden":
-            raise
-        return ""
+    return ""
 
 
 def nodes_of_servers(cluster: Cluster, spec: Spec) -> dict[str, str]:

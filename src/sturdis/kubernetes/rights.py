@@ -48,10 +48,9 @@ def refuse_unallowed(missing: Sequence[Right], commands: Commands) -> None:
     """Raise `cluster.forbidden` if any right is missing, before anything is changed."""
     if not missing:
         return
-    verb, _, what = str(missing[0]).partition(" ")
     raise ClusterError(
         "cluster.forbidden",
-        f"the user of this context may not {verb} {what}",
+        f"the user of this context may not {missing[0]}",
         why=f"missing rights: {joined(map(str, missing), RIGHTS_SHOWN)}; nothing was changed",
         do=f"{commands.kubectl('auth', 'can-i', '--list')}    shows the rights you have; ask the "
         "cluster's administrator for the others",

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -399,7 +398,7 @@ def _container_troubles(
             _container_advice(message, commands),
         )
     elif ended := _last_termination(status):
-        yield _crash(state, status, ended, commands)
+        yield _crash(state, pod, status, ended, commands)
     elif status.get("started") and not status.get("ready"):
         yield from _unhealthy(state, pod, name, commands)
 
@@ -417,17 +416,17 @@ def _waiting_reason(status: Manifest) -> str:
     return str(((status.get("state") or {}).get("waiting") or {}).get("reason", ""))
 
 
-def _last_termination(status: Manifest) -> Mapping[str, Any]:
+def _last_termination(status: Manifest) -> Manifest:
     """Return how the container last terminated; empty if it is ready or never terminated."""
     state, last = status.get("state") or {}, status.get("lastState") or {}
     if status.get("ready"):
         return {}
-    terminated: Mapping[str, Any] = state.get("terminated") or last.get("terminated") or {}
+    terminated: Manifest = state.get("terminated") or last.get("terminated") or {}
     return terminated
 
 
 def _crash(
-    state: DeploymentState, status: Manifest, ended: Mapping[str, Any], commands: Commands
+    state: DeploymentState, pod: Manifest, status: Manifest, ended: Manifest, commands: Commands
 ) -> Trouble:
     name, code = status["name"], ended.get("exitCode", "?")
     times = f", {status.get('restartCount', 0)} restarts so far"
@@ -449,12 +448,8 @@ def _crash(
         lines = lines or "it was killed: its probe failed, or the node ran out of memory"
     return Trouble(
         f"crash {name}", what, lines or ended.get("reason", "it logged nothing"),
-        commands.kubectl("logs", _pod_name(state), "-c", name, "--previous"),
+        commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
     )  # fmt: skip
-
-
-def _pod_name(state: DeploymentState) -> str:
-    return str(state.pod["metadata"]["name"]) if state.pod else ""
 
 
 def _unhealthy(

@@ -1,7 +1,6 @@
 """Follows a deployment in a cluster until it serves."""
 
 import contextlib
-import itertools
 import queue
 import threading
 import time
@@ -151,12 +150,10 @@ class DeploymentWatch:
 
     def _batch(self, seconds: float) -> Iterator[Manifest | ClusterError]:
         """Wait for a change, and yield all that have arrived by then."""
-        try:
+        with contextlib.suppress(queue.Empty):
             yield self._changes.get(timeout=seconds)
-            for _more in itertools.count():
+            while True:
                 yield self._changes.get_nowait()
-        except queue.Empty:
-            return
 
     def _read_logs(self, pod: Manifest | None) -> dict[str, str]:
         for status in () if pod is None else container_statuses(pod):
