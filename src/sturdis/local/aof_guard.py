@@ -22,7 +22,7 @@ from sturdis.invocation import sturdis
 from sturdis.local import data_folder, programs
 from sturdis.local import files as local_files
 from sturdis.local.data_folder import AOF_FOLDER, CUT_FOLDER, DataFolder
-from sturdis.local.survey import survey
+from sturdis.local.survey import read_head, survey
 from sturdis.servers import Server
 
 if TYPE_CHECKING:
@@ -102,13 +102,13 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
 
 def _of_an_unfinished_start(path: Path) -> bool:
     """Return whether the file is from an interrupted first start, which wrote no manifest."""
-    return path.stat().st_size == 0 or servers.is_empty(_head(path))
+    return path.stat().st_size == 0 or servers.is_empty(read_head(path))
 
 
 def _facts(path: Path, *, may_be_first: bool) -> FileFacts:
     """Return a file's size and mtime for the manifest check. An empty first base counts as 0."""
     stat = path.stat()
-    is_empty = may_be_first and ".base." in path.name and servers.is_empty(_head(path))
+    is_empty = may_be_first and ".base." in path.name and servers.is_empty(read_head(path))
     return FileFacts(0 if is_empty else stat.st_size, stat.st_mtime_ns)
 
 
@@ -116,7 +116,7 @@ def _require_base(parts: Path, manifest: Manifest, server: Server) -> None:
     if manifest.base is None:
         return
     path = parts / os.fsdecode(manifest.base.name)
-    base = servers.format_of(_head(path))
+    base = servers.format_of(read_head(path))
     if base is None and path.suffix == ".rdb":
         raise guard.lost_base(str(path))
     if base is not None and not servers.reads(server, base):
@@ -136,7 +136,7 @@ def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
         return
     path = parts / os.fsdecode(manifest.base.name)
     start = 0
-    if servers.format_of(_head(path)) is not None:
+    if servers.format_of(read_head(path)) is not None:
         verdict = verify_rdb(path, by_records=True)
         if not verdict.intact:
             raise guard.lost_base(str(path), verdict.problem)
@@ -177,7 +177,7 @@ def scan_base(path: Path) -> Scan:
     An RDB without commands is taken for whole: the server verifies its checksum while it loads it.
     """
     start = 0
-    if servers.format_of(_head(path)) is not None:
+    if servers.format_of(read_head(path)) is not None:
         start = path.stat().st_size if path.suffix == ".rdb" else verify_rdb(path).end
     return scan.scan(chunks(path, start)).behind(start)
 
@@ -205,7 +205,7 @@ def newer_base_error(folder: Path) -> DataError | None:
         manifest = read_manifest(folder, aof_folder)
         if manifest is not None and manifest.base is not None:
             path = aof_folder / os.fsdecode(manifest.base.name)
-            if servers.format_of(_head(path)) and (why := find_newer(path, verify_rdb(path))):
+            if servers.format_of(read_head(path)) and (why := find_newer(path, verify_rdb(path))):
                 return guard.newer_base(str(folder), why)
     return None
 
@@ -255,11 +255,6 @@ def _remove_stale(folder: Path) -> tuple[str, ...]:
 def names_in(folder: Path) -> list[str]:
     """Return the names of a folder's entries; empty if the folder does not exist."""
     return [path.name for path in folder.iterdir()] if folder.is_dir() else []
-
-
-def _head(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(servers.HEAD_BYTES)
 
 
 def ends(path: Path) -> tuple[bytes, bytes]:

@@ -29,6 +29,7 @@ from sturdis.local.process import alive
 from sturdis.local.survey import survey
 from sturdis.render import redis_conf
 from sturdis.servers import ServerRecord
+from sturdis.units import listed
 
 AOF_FOLDER = guard.FOLDER
 CUT_FOLDER = guard.CUT_FOLDER
@@ -367,12 +368,11 @@ def require_named_server(folder: DataFolder, asked: str | None) -> None:
     """
     is_kept_copy = (folder.path / POSITION).exists()
     if asked is None and not folder.fresh and folder.record() is None and not is_kept_copy:
-        named = PLAIN.sturdis("up", "--data", str(folder.path), "--server", "PATH")
         raise DataError(
             "data.unknown_server",
             f"it is not known which server wrote the data in {folder.path}",
             why=f"{RECORD} is missing or damaged, and another server's rewrite cannot be undone",
-            do=f"{named}, with the server that wrote it",
+            do=f"{_again(folder.path)}, with the server that wrote it",
         )
 
 
@@ -419,12 +419,10 @@ def _of_another(path: Path, owner: int) -> DataError:
 
 
 def _foreign(path: Path, unexpected: Sequence[str]) -> DataError:
-    omitted = len(unexpected) - NAMES_SHOWN
-    shown = ", ".join(unexpected[:NAMES_SHOWN]) + (f" and {omitted} more" if omitted > 0 else "")
     return DataError(
         "data.foreign",
         f"{path} holds other files",
-        why=f"found {shown}",
+        why=f"found {listed(unexpected, NAMES_SHOWN)}",
         do=f"{sturdis()} up --data DIR, with a new or empty folder",
     )
 

@@ -1,6 +1,5 @@
 """Safe file access: durable writes, atomic replacement, and bounded reads."""
 
-import contextlib
 import errno
 import os
 import stat
@@ -73,7 +72,7 @@ def is_private(folder: Path) -> bool:
 
 def read_value(path: Path, kind: type[Value]) -> Value | None:
     """Read a value from a JSON file; None: it is missing, damaged, a link or unreadable."""
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
+    with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(read_small(path, follow=False), type=kind)
     return None
 

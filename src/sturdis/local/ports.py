@@ -7,7 +7,7 @@ import random
 import socket
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Self
+from typing import BinaryIO
 
 from sturdis import replies
 from sturdis.errors import PortError
@@ -36,7 +36,7 @@ class ProbeAddress:
     """Private Unix socket for the login. Over TCP, whoever took the port would see the password."""
 
 
-class _Connection:
+class _Connection(contextlib.AbstractContextManager["_Connection"]):
     """A connection to a server."""
 
     def __init__(self, host: str, port: int, seconds: float, path: str = "") -> None:
@@ -47,9 +47,6 @@ class _Connection:
         else:
             self._socket = socket.create_connection((host, port), timeout=seconds)
         self._read: BinaryIO = self._socket.makefile("rb")
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_error: object) -> None:
         self._read.close()

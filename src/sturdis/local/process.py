@@ -1,14 +1,13 @@
 """A server's process: started by this program, or found running and adopted."""
 
 import contextlib
+import math
 import os
 import select
 import shutil
 import signal
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import BinaryIO, Protocol
 
 from sturdis import system
 from sturdis.liveness import STOP_SECONDS
+from sturdis.local import clock
 
 LOOK_SECONDS = 0.05
 """Interval for polling a process that is not our child, on systems without pidfd."""
@@ -105,7 +105,6 @@ class Adopted:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._never_set = threading.Event()
 
     @property
     def pid(self) -> int:
@@ -134,12 +133,10 @@ class Adopted:
         return 0
 
     def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
-        until = None if timeout is None else time.monotonic() + timeout
-        while alive(pid) and not _is_zombie(pid):
-            if until is not None and time.monotonic() > until:
-                return False
-            self._never_set.wait(LOOK_SECONDS)
-        return True
+        seconds = math.inf if timeout is None else timeout
+        return clock.wait_for(
+            lambda: not alive(pid) or _is_zombie(pid), seconds, every=LOOK_SECONDS
+        )
 
     def _send(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):

@@ -47,6 +47,12 @@ def free_copy(path: str) -> str:
     return next(name for name in copy_names(path) if not os.path.lexists(name))
 
 
+def read_head(path: Path) -> bytes:
+    """Return the first `HEAD_BYTES` of a file."""
+    with path.open("rb") as file:
+        return file.read(servers.HEAD_BYTES)
+
+
 def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
     """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
 
@@ -60,8 +66,7 @@ def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
         OSError: This user may not look.
     """
     try:
-        with path.open("rb") as file:
-            head = file.read(servers.HEAD_BYTES)
+        head = read_head(path)
     except FileNotFoundError:
         return None
     began = _began_empty(parts)
@@ -97,8 +102,7 @@ def _files(folder: Path) -> Iterator[StoredData]:
         if path.name.startswith("temp-") or _is_copy(path.name, names) or not path.is_file():
             continue
         try:
-            with path.open("rb") as file:
-                head = file.read(servers.HEAD_BYTES)
+            head = read_head(path)
         except PermissionError:  # A caller that needs this file reports the error.
             continue
         if path.suffix == ".rdb" and (servers.format_of(head) or path.name == SNAPSHOT):
@@ -141,8 +145,7 @@ def _began_empty(parts: Path) -> int:
         return 0
     if len(bases) != 1:
         return 0
-    with bases[0].open("rb") as file:
-        head = file.read(servers.HEAD_BYTES)
+    head = read_head(bases[0])
     return (servers.created(head) or 0) if servers.is_empty(head) else 0
 
 
