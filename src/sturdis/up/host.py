@@ -117,7 +117,8 @@ class LocalHost:
         """
         self._stop_probing.set()  # Stops the probes of the previous start.
         self._stop_probing = threading.Event()
-        adopted = self._adopted(life)
+        left_behind = self._folder.left_behind
+        adopted = Adopted(left_behind) if left_behind is not None and life == 1 else None
         repaired = None if adopted else self._before_start(life)
         self._process = process = adopted or self._spawned(life)
         address = f"redis://{self.place.host}:{self.place.port}"
@@ -131,10 +132,6 @@ class LocalHost:
         if life == 1:
             self.note = snapshot.compare(self._folder, self._server)
         return repaired
-
-    def _adopted(self, life: int) -> ServerProcess | None:
-        left_behind = self._folder.left_behind
-        return Adopted(left_behind) if left_behind is not None and life == 1 else None
 
     def _spawned(self, life: int) -> ServerProcess:
         command = [self._server.path, str(self._folder.conf), *self._arguments]
@@ -163,24 +160,15 @@ class LocalHost:
             case SignalCommand(signal=number):
                 self.command.signal(number)
             case StopServer():
-                self._stop_server()
-            case KillServer():
-                self._kill_server()
+                self._stop_probing.set()
+                if self._process is not None:
+                    self._process.terminate()
+            case KillServer() if self._process is not None:
+                self._process.kill()
             case Schedule(seconds=seconds, event=event):
                 timer = threading.Timer(seconds, self.events.put, (event,))
                 timer.daemon = True
                 timer.start()
-
-    def _stop_server(self) -> None:
-        """Ask the server to save its data and exit, unless it has ended already."""
-        self._stop_probing.set()
-        if self._process is not None:
-            self._process.terminate()
-
-    def _kill_server(self) -> None:
-        """Kill the server, unless it has ended already."""
-        if self._process is not None:
-            self._process.kill()
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to a server that this program started, unless it has ended already."""

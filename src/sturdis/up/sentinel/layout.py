@@ -20,6 +20,7 @@ from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.invocation import sturdis
 from sturdis.local import data_folder, files, holdings, passwords, ports
 from sturdis.local.data_folder import AOF_FOLDER
+from sturdis.local.survey import read_head
 from sturdis.render.sentinel_conf import Peer
 from sturdis.up.sentinel.first_master import Evidence
 
@@ -173,16 +174,12 @@ def evidence(folder: Path) -> Evidence:
         aof_files = increments if base is None else [*increments, base]
         written = max((file.stat().st_mtime for file in aof_files), default=0.0)
         has_writes = any(file.stat().st_size for file in increments)
-        return Evidence(written, is_empty=not has_writes and (base is None or _has_no_key(base)))
+        is_empty = not has_writes and (base is None or servers.count_keys(read_head(base)) == 0)
+        return Evidence(written, is_empty=is_empty)
     except FileNotFoundError:
         return Evidence(is_empty=not parts.exists() or not any(parts.iterdir()))
     except (OSError, ValueError):
         return Evidence(is_empty=False)
-
-
-def _has_no_key(base: Path) -> bool:
-    with base.open("rb") as file:
-        return servers.count_keys(file.read(servers.HEAD_BYTES)) == 0
 
 
 def last_role(folder: Path) -> Literal["master", "replica"] | None:

@@ -158,10 +158,8 @@ class Monitor:
         info = self._replication(member)
         if not info or info.get("slave_priority") == "0":
             return False
-        master_stamp, replica_stamp = (
-            self._group.watch.stamp,
-            find_stamp(self._call(member, *stamps.READ)),
-        )
+        master_stamp = self._group.watch.stamp
+        replica_stamp = find_stamp(self._call(member, *stamps.READ))
         return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
 
     def _named(self) -> Member | None:
