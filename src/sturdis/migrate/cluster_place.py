@@ -1,6 +1,5 @@
 """A migration's changes in Kubernetes: the clients' Service, and one for the old server."""
 
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -9,6 +8,7 @@ from sturdis.errors import AccessError, MigrateError
 from sturdis.kubernetes import rights
 from sturdis.kubernetes.api import Cluster
 from sturdis.kubernetes.rights import Right
+from sturdis.local import clock
 from sturdis.manifests import POD, SERVICE, Ref, is_ready
 from sturdis.migrate import preflight, services
 from sturdis.migrate.forward import refuse_copying
@@ -251,7 +251,7 @@ class ClusterPlace(Place):
         """
         self._service, _keeper = self._old_pod.look()
         self._route(self._closed_route)
-        threading.Event().wait(LEARN_SECONDS)
+        clock.sleep(LEARN_SECONDS)
 
     def send_to(self, server: MovingServer) -> None:
         """Point the clients' Service at a server."""
@@ -268,12 +268,11 @@ class ClusterPlace(Place):
         self._service, _keeper = self._old_pod.look()  # others may have changed it meanwhile
         self._route(self._routes[self.new if server is self.old else self.old])
         begun = last = time.monotonic()
-        pause = threading.Event()
         while (now := time.monotonic()) - last < QUIET_SECONDS:
             if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
                 if now - begun > CUT_SECONDS:  # They must reach it by another route.
                     return [client.address for client in clients]
                 server.cut_clients()
                 last = now
-            pause.wait(POLL_SECONDS)
+            clock.sleep(POLL_SECONDS)
         return ()

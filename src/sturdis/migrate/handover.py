@@ -4,7 +4,6 @@ The leader is the current master, and the follower replicates it. A closed serve
 read-only. The marker, or note, is the key `sturdis:migrate`, which holds the migration's state.
 """
 
-import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from sturdis.commands import PLAIN
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.invocation import sturdis
+from sturdis.local import clock
 from sturdis.migrate import comparison, contents, copying, functions, inventory, observed, way_back
 from sturdis.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.migrate.observed import Observed
@@ -259,10 +259,9 @@ class Handover:
     def _poll_both(
         self, follower: MovingServer, leader: MovingServer, every: float = POLL_SECONDS
     ) -> Iterator[tuple[Observed, Observed]]:
-        pause = threading.Event()
         while True:
             yield follower.look(), leader.look()
-            pause.wait(every)
+            clock.sleep(every)
 
     def _hold(self, side: Side) -> None:
         """Pause writes, wait until the follower has caught up, and compare both servers."""

@@ -4,6 +4,7 @@ docs/decisions/migrate.md#into-a-sentinel-deployment.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from sturdis import replies
@@ -87,10 +88,8 @@ class SentinelGroup:
     def _answers(self, subcommand: str) -> list[Reply]:
         answers = []
         for name in self.addresses:
-            try:
+            with suppress(MigrateError):
                 answers.append(self._call(name, subcommand))
-            except MigrateError:
-                continue
         return answers
 
     def _down_after(self, name: str) -> int:

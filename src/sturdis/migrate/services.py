@@ -14,7 +14,7 @@ from msgspec import Struct
 from sturdis import formats
 from sturdis.errors import ClusterError, UsageError
 from sturdis.kubernetes import owners
-from sturdis.manifests import SERVICE, Manifest, Ref, selects
+from sturdis.manifests import LAST_APPLIED, SERVICE, Manifest, Ref, selects
 from sturdis.render import metadata
 from sturdis.units import listed
 
@@ -28,9 +28,6 @@ FORMER = "sturdis/former-service"
 """Annotation on the keeper: the original selector and ports of the clients' Service, as JSON."""
 
 COMPONENT = "move"
-
-LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
-"""The annotation that marks objects created by `kubectl apply`."""
 
 CLOSED = 1
 """A port on which nothing listens, so that connections are refused at once.
@@ -106,22 +103,20 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
     ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
     pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
     original = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {
+    return SERVICE.manifest(
+        metadata={
             "name": ref.name,
             "namespace": ref.namespace,
             "labels": {metadata.MANAGED_BY: metadata.MANAGER, metadata.COMPONENT: COMPONENT},
             "annotations": {FORMER: json.dumps(original, sort_keys=True)},
         },
-        "spec": {
+        spec={
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
             "selector": {**before.selector, **pod_label},
             "ports": [{"name": "redis", "protocol": "TCP", "port": port, "targetPort": port}],
         },
-    }
+    )
 
 
 def led_to(before: Former, selector: Mapping[str, str], port: int, target: str | int) -> Former:
