@@ -1,23 +1,14 @@
 """`sturdis advise`: headroom, tuning tips, and ways to scale."""
 
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.cli.queues.coverage import reading_status
+from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared.findings import Entry, report, wrapped
-from sturdis.cli.shared.options import (
-    ClusterOptions,
-    ReachOptions,
-    cluster_options,
-    json_option,
-    named_spec,
-    reach_options,
-    spec_option,
-    typed_spec,
-)
+from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, columns
 from sturdis.cli.shared.progress import Seconds, shown_meanwhile
 from sturdis.cli.shared.targets import TargetCommand
@@ -51,9 +42,7 @@ if TYPE_CHECKING:
 )
 @click.option("--server", metavar="PATH", help="Server binary for --measure.")
 @click.option("-v", "--verbose", is_flag=True, help="List every way to scale, with its cost.")
-@cluster_options
-@spec_option()
-@reach_options
+@place_options
 @json_option
 @click.pass_obj
 def command(
@@ -63,11 +52,8 @@ def command(
     measure: bool,
     server: str | None,
     verbose: bool,
-    where: ClusterOptions,
-    spec_file: Path | None,
-    environment: str | None,
     target: str | None,
-    reach: ReachOptions,
+    place: Place,
 ) -> int:
     """Estimate headroom, and suggest how to scale.
 
@@ -75,9 +61,8 @@ def command(
     """
     from sturdis.advise import run
 
-    spec = named_spec(spec_file, environment)
-    typed = typed_spec(spec_file, environment)
-    request = reach.anywhere(output, target, where, "advise", typed=typed)
+    spec = place.spec
+    request = place.anywhere(output, target, "advise")
     with shown_meanwhile(f"measuring for {seconds:.0f} s"):
         advice = run.advise(
             request,

@@ -1,19 +1,9 @@
 """`sturdis connect`: print the connection that BullMQ needs to reach a server."""
 
-from pathlib import Path
-
 import click
 
-from sturdis.cli.shared.options import (
-    ClusterOptions,
-    ReachOptions,
-    cluster_options,
-    json_option,
-    named_spec,
-    reach_options,
-    spec_option,
-    typed_spec,
-)
+from sturdis.cli.queues.options import Place, as_place
+from sturdis.cli.shared.options import cluster_options, json_option, reach_options, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 
@@ -37,17 +27,10 @@ from sturdis.cli.shared.targets import TargetCommand
 @reach_options
 @cluster_options
 @spec_option()
+@as_place
 @json_option
 @click.pass_obj
-def command(
-    output: Output,
-    form: str,
-    spec_file: Path | None,
-    environment: str | None,
-    target: str | None,
-    reach: ReachOptions,
-    where: ClusterOptions,
-) -> None:
+def command(output: Output, form: str, target: str | None, place: Place) -> None:
     """Print BullMQ connection code, ready to paste.
 
     A sentinel or a Redis Cluster node gives the connection for the whole group. The password is
@@ -56,9 +39,8 @@ def command(
     from sturdis.bullmq import connection
     from sturdis.connect import run
 
-    spec = named_spec(spec_file, environment)
-    typed = typed_spec(spec_file, environment)
-    login = run.find_login(reach.anywhere(output, target, where, "connect", typed=typed), spec)
+    spec = place.spec
+    login = run.find_login(place.anywhere(output, target, "connect"), spec)
     forms = {
         "node": connection.typescript,
         "commonjs": connection.commonjs,

@@ -389,10 +389,8 @@ def undo(output: Output) -> None:
         for step in steps:
             output.text(f"undone   {step}", err=output.json)
         raise
-    if output.json:
-        output.value({"undone": [step_values(step) for step in steps]})
-    else:
-        output.text("\n".join(f"undone   {step}" for step in steps) or "nothing to undo")
+    text = "\n".join(f"undone   {step}" for step in steps) or "nothing to undo"
+    output.answer({"undone": [step_values(step) for step in steps]}, text)
 
 
 def step_values(step: "Step") -> Mapping[str, object]:

@@ -2,29 +2,23 @@
 
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.address import NO_FILES
+from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
-    ClusterOptions,
     ReachOptions,
-    cluster_options,
     dry_run_option,
     json_option,
-    named_spec,
-    reach_options,
-    spec_option,
     typed_spec,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Seconds, StageLine
-from sturdis.commands import Commands
 from sturdis.errors import TargetError
 from sturdis.units import counted, human_bytes, listed
 
@@ -77,9 +71,7 @@ if TYPE_CHECKING:
 @click.option(
     "--to-password-file", metavar="FILE", help="The new server's password, if it differs."
 )
-@cluster_options
-@spec_option()
-@reach_options
+@place_options
 @json_option
 @click.pass_obj
 def command(
@@ -95,10 +87,7 @@ def command(
     seconds: float,
     grace: float,
     to_password_file: str | None,
-    spec_file: Path | None,
-    environment: str | None,
-    reach: ReachOptions,
-    where: ClusterOptions,
+    place: Place,
 ) -> int:
     """Move all data to another server, losing no job.
 
@@ -114,9 +103,8 @@ def command(
 
     goal = _goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     verb = ("migrate", "--from", source, "--to", target or "ADDRESS")
-    old, spec = reach.server(output, source, *verb), named_spec(spec_file, environment)
-    typed = typed_spec(spec_file, environment)
-    new = _new_server(output, target, where, reach, to_password_file, typed, verb)
+    old, spec = place.reach.server(output, source, *verb), place.spec
+    new = _new_server(output, target, place, to_password_file, verb)
     with _Progress(output, forward, dry_run, yes, StageLine(output)) as progress:
         agree, show_stage = progress.agree, progress.line.show
         if forward and isinstance(new, TargetRequest):
@@ -133,10 +121,8 @@ def command(
 def _new_server(
     output: Output,
     target: str | None,
-    where: ClusterOptions,
-    reach: ReachOptions,
+    place: Place,
     password_file: str | None,
-    typed: Commands,
     verb: tuple[str, ...],
 ) -> "TargetRequest | ClusterRequest":
     """Return the new server: at an address, or the deployment in a cluster.
@@ -144,7 +130,9 @@ def _new_server(
     Raises:
         UsageError: None is named, or both are.
     """
+    where, reach = place.where, place.reach
     if where.names_a_cluster(target):
+        typed = typed_spec(place.spec_file, place.environment)
         return ReachOptions(password_file, NO_FILES).deployment(output, where, typed=typed)
     if target is None:
         raise click.UsageError("name the new server: --to ADDRESS, or --context CONTEXT")

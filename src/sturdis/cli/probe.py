@@ -6,7 +6,7 @@ import click
 
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import completion
-from sturdis.cli.shared.options import json_option, named_spec, typed_spec
+from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, paint
 from sturdis.cli.shared.progress import Seconds
 from sturdis.cli.shared.targets import TargetCommand
@@ -55,9 +55,7 @@ def command(
     """
     from sturdis.probe import run
 
-    typed = typed_spec(place.spec_file, place.environment)
-    request = place.reach.anywhere(output, target, place.where, "probe", *queues, typed=typed)
-    spec = named_spec(place.spec_file, place.environment)
+    request, spec = place.request(output, target, "probe", *queues)
     result = run.probe(queues, request, seconds=seconds, spec=spec)
     if result.replica_of:
         output.warning(f"{result.target} is a replica of {result.replica_of}: its data may lag")

@@ -115,9 +115,8 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
     if check:
         for warning in (*plan.problems, *plan.notes):
             output.warning(warning)
-        output.text("\n".join(tree.difference(plan)) or f"{plan.folder} is up to date")
-    else:
-        output.text(_text(plan))
+    text = "\n".join(tree.difference(plan)) if check else str(plan)
+    output.text(text or f"{plan.folder} is up to date")
     return errors.CHECK_FAILED if check and plan.changes else errors.OK
 
 
@@ -212,7 +211,3 @@ def _values(plan: "RenderPlan") -> dict[str, object]:
         "notes": list(plan.notes),
         "warnings": list(plan.warnings),
     }
-
-
-def _text(plan: "RenderPlan") -> str:
-    return str(plan) or f"{plan.folder} is up to date"

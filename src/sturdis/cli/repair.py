@@ -349,17 +349,13 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
 
     undone = undo.undo(data, agree=agree, keep=keep, tell=show_copying)
     _end_progress()
-    if output.json:
-        output.value(
-            {
-                "folder": undone.folder,
-                "done": undone.done,
-                "from": undone.source,
-                "copy": undone.keep,
-            }
-        )
-    else:
-        output.text(undone_text(undone))
+    values = {
+        "folder": undone.folder,
+        "done": undone.done,
+        "from": undone.source,
+        "copy": undone.keep,
+    }
+    output.answer(values, undone_text(undone))
 
 
 def _end_progress() -> None:

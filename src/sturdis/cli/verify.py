@@ -2,25 +2,21 @@
 
 import functools
 from collections import Counter
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from sturdis.cli.queues.options import Place, as_place
 from sturdis.cli.shared import findings
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.findings import Entry
 from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import (
-    ClusterOptions,
-    ReachOptions,
     cluster_options,
     dry_run_option,
     json_option,
-    named_spec,
     reach_options,
     spec_option,
-    typed_spec,
     verbose_option,
     yes_option,
 )
@@ -55,13 +51,12 @@ if TYPE_CHECKING:
 @ignore_option
 @cluster_options
 @reach_options
+@as_place
 @verbose_option
 @json_option
 @click.pass_obj
 def command(
     output: Output,
-    spec_file: Path | None,
-    environment: str | None,
     metrics_url: str | None,
     read_only: bool,
     write: bool,
@@ -71,8 +66,7 @@ def command(
     junit: str | None,
     verbose: bool,
     target: str | None,
-    reach: ReachOptions,
-    where: ClusterOptions,
+    place: Place,
     ignore: tuple[str, ...] = (),
 ) -> int:
     """Check the running server against what BullMQ needs.
@@ -85,11 +79,10 @@ def command(
     from sturdis.verify import run
 
     _refuse_both(read_only=read_only, write=write)
-    spec = named_spec(spec_file, environment)
+    spec = place.spec
     try:
-        typed = typed_spec(spec_file, environment)
         report = run.verify(
-            reach.anywhere(output, target, where, "verify", typed=typed),
+            place.anywhere(output, target, "verify"),
             spec=spec,
             metrics_url=metrics_url,
             read_only=read_only or (dry_run and not restart),
@@ -166,10 +159,7 @@ def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> Non
         _DryRunError: The plan was only to be shown.
     """
     if dry_run:
-        if output.json:
-            output.value({"target": plan.target, "dry_run": True, "plan": str(plan)})
-        else:
-            output.text(str(plan))
+        output.answer({"target": plan.target, "dry_run": True, "plan": str(plan)}, str(plan))
         raise _DryRunError
     output.text(str(plan), err=True)
     refused = "the server was not restarted"

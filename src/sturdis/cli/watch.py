@@ -13,20 +13,17 @@ from typing import TYPE_CHECKING
 
 import click
 
+from sturdis.cli.queues.options import Place, as_place
 from sturdis.cli.shared.expect import expect_option, stated
 from sturdis.cli.shared.ignore import ignore_option, with_spec
 from sturdis.cli.shared.options import (
     AGE,
-    ClusterOptions,
-    ReachOptions,
     cluster_options,
     json_option,
     key_option,
     listen_address,
-    named_spec,
     reach_options,
     spec_option,
-    typed_spec,
 )
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -97,6 +94,7 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
 @spec_option("that of the running up")
 @cluster_options
 @reach_options
+@as_place
 @json_option
 @click.pass_obj
 def command(
@@ -118,11 +116,8 @@ def command(
     expect: Sequence[str] = (),
     error_texts: bool,
     state: Path | None,
-    spec_file: Path | None,
-    environment: str | None,
-    where: ClusterOptions,
     target: str | None,
-    reach: ReachOptions,
+    place: Place,
 ) -> int:
     """Run doctor in a loop, and send a message when something breaks.
 
@@ -132,8 +127,8 @@ def command(
     from sturdis.watch.run import Settings, Watcher
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
-    spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
-    target_request = partial(reach.anywhere, output, target, where, "watch", typed=typed)
+    spec = place.spec
+    target_request = partial(place.anywhere, output, target, "watch")
     if silence is not None:
         return _silence(output, silence, [state] if state else _folders(target_request(), spec))
     notified, beat = destinations(notify, heartbeat)

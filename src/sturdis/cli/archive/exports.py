@@ -92,10 +92,7 @@ def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterat
     with MetricsServer(listener, exporter.samples) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://{host}:{listener.getsockname()[1]}/metrics"
-        if output.json:
-            output.value({"event": "archive-metrics", "url": url})
-        else:
-            output.aside(f"archive: metrics at {url}")
+        output.event({"event": "archive-metrics", "url": url}, f"archive: metrics at {url}")
         try:
             yield
         finally:

@@ -144,7 +144,4 @@ def prune(
 def accept(output: Output, backup: Backup, queues: Sequence[str], point: str | None) -> None:
     """Accept losses as permanent, and print which were accepted."""
     result = backup.accept(queues, point)
-    if output.json:
-        output.value(result.values)
-    else:
-        output.text("\n".join(result.lines))
+    output.answer(result.values, "\n".join(result.lines))

@@ -182,10 +182,8 @@ def _follow_if_possible(
         except ArchiveError:  # a store with a replication stream cannot switch to exports
             raise error from None
         reason = f"{error.what} ({error.why})" if is_new else f"{store} holds exports"
-        if output.json:
-            output.value({"event": "archive-kind", "kind": "exports", "why": reason})
-        else:
-            output.aside(f"archive: {reason}, so only the queues are backed up, as with --exports")
+        text = f"archive: {reason}, so only the queues are backed up, as with --exports"
+        output.event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
             output.warning("--every is not used; with --exports, it sets the time between exports")
         return False
@@ -246,10 +244,8 @@ def _printing(output: Output, every: float) -> "Callable[[Notice], None]":
         show(notice)
         if isinstance(notice, Followed) and not has_begun:
             has_begun, estimate = True, cost.of_stream(every)
-            if output.json:
-                output.value({"event": "archive-cost", **cost_values(estimate)})
-            else:
-                output.aside("\n".join(cost_lines(estimate)))
+            values = {"event": "archive-cost", **cost_values(estimate)}
+            output.event(values, "\n".join(cost_lines(estimate)))
 
     return notify
 

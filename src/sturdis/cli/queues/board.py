@@ -61,8 +61,6 @@ def board(
             nodes=server.masters if server.kind == "cluster" else (),
         )
         with page, contextlib.suppress(KeyboardInterrupt):
-            if output.json:
-                output.value({"url": page.url, "target": server.name})
-            else:
-                output.text(f"{page.url}    shows the queues of {server.name}; Ctrl-C ends it")
+            text = f"{page.url}    shows the queues of {server.name}; Ctrl-C ends it"
+            output.answer({"url": page.url, "target": server.name}, text)
             page.wait()

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.queues.coverage import changing_status, search_progress
-from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.shared import completion
+from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output, is_terminal
@@ -149,7 +148,7 @@ def reporting_interrupt(
 @place_options
 @change_options
 @json_option
-@click.argument("queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names)
+@queues_argument
 @click.pass_obj
 def clean(
     output: Output,
@@ -244,9 +243,7 @@ def _show_plan(output: Output, target: str, plan: "CleanPlan") -> None:
     if output.json:
         parts = [
             {
-                "prefix": part.queue.prefix,
-                "name": part.queue.name,
-                "queue": part.queue.base,
+                **queue_names(part.queue),
                 "db": part.queue.db,
                 "kind": part.kind,
                 "count": part.count,

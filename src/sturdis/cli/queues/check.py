@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.coverage import step_progress
-from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.shared import completion
+from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
@@ -27,10 +26,6 @@ SHOWN = 3
 """Queues that are listed for each kind of problem, unless queues are named."""
 
 COLORS = {"jobs": "red", "leak": "yellow", "note": "cyan"}
-
-queues_argument = click.argument(
-    "queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names
-)
 
 
 @click.command("check", cls=TargetCommand)

@@ -12,8 +12,7 @@ import click
 from sturdis import errors
 from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.coverage import LOG_SECONDS
-from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.shared import completion
+from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
@@ -43,7 +42,7 @@ REDRAW_SECONDS = 0.1
 )
 @place_options
 @json_option
-@click.argument("queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names)
+@queues_argument
 @click.pass_obj
 def export(
     output: Output, file: Path, target: str | None, queues: tuple[str, ...], place: Place

@@ -4,9 +4,10 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -332,7 +333,7 @@ def _line(match: "Found") -> str:
     return f"{match.state:<9} {job:<10} {name:<12} {shown}"
 
 
-class _Progress:
+class _Progress(AbstractContextManager["_Progress"]):
     """Counts the searched jobs, and shows the count on a terminal."""
 
     def __init__(self) -> None:
@@ -346,9 +347,6 @@ class _Progress:
     def show(self, text: str) -> None:
         if is_terminal(sys.stderr):
             self._line.show(text)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_error: object) -> None:
         self._line.end()
@@ -486,12 +484,10 @@ def _left_out(plan: "Plan", stayed: Mapping[bytes, str]) -> dict[str, object]:
 
 
 def _show_plan(output: Output, server: str, plan: "Plan") -> None:
-    if output.json:
-        states = {state: len(places) for state, places in plan.selected.places.items()}
-        values = {"target": server, **queue_names(plan.queue), "jobs": states}
-        output.value(values | {"searched_states": plan.states} | _left_out(plan, plan.stayed))
-    else:
-        output.text(_plan(plan, None))
+    states = {state: len(places) for state, places in plan.selected.places.items()}
+    values = {"target": server, **queue_names(plan.queue), "jobs": states}
+    values |= {"searched_states": plan.states, **_left_out(plan, plan.stayed)}
+    output.answer(values, _plan(plan, None))
 
 
 def _stayed_lines(stayed: Mapping[bytes, str]) -> list[str]:

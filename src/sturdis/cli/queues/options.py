@@ -54,6 +54,13 @@ class Place:
         """The spec if the options name one. It is read once, as it may come from stdin."""
         return named_spec(self.spec_file, self.environment)
 
+    def anywhere(
+        self, output: Output, target: str | None, *verb: str
+    ) -> "TargetRequest | ClusterRequest":
+        """Return the server that the options name; errors as for `ReachOptions.anywhere`."""
+        typed = typed_spec(self.spec_file, self.environment)
+        return self.reach.anywhere(output, target, self.where, *verb, typed=typed)
+
     def request(
         self, output: Output, target: str | None, *verb: str
     ) -> "tuple[TargetRequest | ClusterRequest, Spec | None]":
@@ -62,9 +69,7 @@ class Place:
         Raises:
             SturdisError: The options do not go together, or the spec cannot be read.
         """
-        typed = typed_spec(self.spec_file, self.environment)
-        request = self.reach.anywhere(output, target, self.where, *verb, typed=typed)
-        return request, self.spec
+        return self.anywhere(output, target, *verb), self.spec
 
     @contextmanager
     def reached(
@@ -118,6 +123,12 @@ class Place:
 
 def place_options(command: Command) -> Command:
     """Add the options of `Place` to a command, which takes them as `place`."""
+    spec = spec_option()
+    return cluster_options(spec(reach_options(as_place(command))))
+
+
+def as_place(command: Command) -> Command:
+    """Pass the options of `Place` as `place` to a command that adds them in its own order."""
 
     @functools.wraps(command)
     def gathered(
@@ -131,8 +142,10 @@ def place_options(command: Command) -> Command:
         place = Place(spec_file, environment, where, reach)
         return command(*arguments, place=place, **options)
 
-    spec = spec_option()
-    return cluster_options(spec(reach_options(gathered)))
+    return gathered
 
 
 queue_argument = click.argument("queue", metavar="QUEUE", shell_complete=completion.queue_names)
+queues_argument = click.argument(
+    "queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names
+)

@@ -69,10 +69,8 @@ def resume(
         log_entry: dict[str, object] = {"queue": parsed.base, "changed": False}
         with logged(output, "resume", server, log_entry):
             log_entry["changed"] = change_rules.resume(link, parsed)
-    if output.json:
-        output.value({"target": server, **queue_names(parsed), **log_entry})
-    else:
-        output.text(f"resumed {parsed}" if log_entry["changed"] else f"{parsed} was not paused")
+    text = f"resumed {parsed}" if log_entry["changed"] else f"{parsed} was not paused"
+    output.answer({"target": server, **queue_names(parsed), **log_entry}, text)
     return OK
 
 
@@ -98,10 +96,8 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
             resumed.append(queue)
     for gap in coverage.gaps:
         output.warning(f"more queues may be paused: {gap}")
-    if output.json:
-        names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
-        output.value({"target": server, "queues": names, "gaps": [*coverage.gaps]})
-    else:
-        lines = "\n".join(f"resumed {queue}" for queue in resumed)
-        output.text(lines or "found no queue that a restore has paused")
+    names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
+    values = {"target": server, "queues": names, "gaps": [*coverage.gaps]}
+    lines = "\n".join(f"resumed {queue}" for queue in resumed)
+    output.answer(values, lines or "found no queue that a restore has paused")
     return CHECK_FAILED if coverage.gaps else OK

@@ -7,9 +7,8 @@ import click
 from sturdis import errors
 from sturdis.cli.queues import check as queue_check
 from sturdis.cli.queues.changes import ChangeOptions, ask, change_options, logged
-from sturdis.cli.queues.check import queues_argument
 from sturdis.cli.queues.coverage import step_progress
-from sturdis.cli.queues.options import Place, place_options, release_option
+from sturdis.cli.queues.options import Place, place_options, queues_argument, release_option
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand

@@ -4,23 +4,15 @@ import functools
 import os
 import sys
 from contextlib import ExitStack
-from pathlib import Path
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis import errors
+from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.redis_cli.words import RedisCliCommand, named_target
-from sturdis.cli.shared.options import (
-    ClusterOptions,
-    ReachOptions,
-    cluster_options,
-    json_option,
-    named_spec,
-    reach_options,
-    spec_option,
-    typed_spec,
-)
+from sturdis.cli.shared.options import ClusterOptions, json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import TargetError, UsageError
@@ -61,9 +53,7 @@ PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
     metavar="N",
     help="Database, also -n N (default: from the address, or 0).",
 )
-@cluster_options
-@spec_option()
-@reach_options
+@place_options
 @json_option
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[COMMAND…]")
 @click.pass_obj
@@ -74,11 +64,8 @@ def command(
     port: int | None,
     url: str | None,
     db: int | None,
-    spec_file: Path | None,
-    environment: str | None,
     words: tuple[str, ...],
-    reach: ReachOptions,
-    where: ClusterOptions,
+    place: Place,
 ) -> int:
     """Send a Redis command, or open a prompt.
 
@@ -90,12 +77,11 @@ def command(
     if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
     _refuse_streams(words)
-    spec = named_spec(spec_file, environment)
-    typed = typed_spec(spec_file, environment)
+    spec, where = place.spec, place.where
     if where.context is None and db is None and (where.namespace or "").isdecimal():
-        db, where = int(where.namespace or 0), ClusterOptions(None, None)  # -n of redis-cli
-    named = named_target(target, url, host, port)
-    request = reach.anywhere(output, named, where, "cli", typed=typed)
+        db = int(where.namespace or 0)  # -n of redis-cli
+        place = replace(place, where=ClusterOptions(None, None))
+    request = place.anywhere(output, named_target(target, url, host, port), "cli")
     return _send(output, request, spec, db, words) if words else _prompt(output, request, spec, db)
 
 

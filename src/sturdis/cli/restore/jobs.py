@@ -96,7 +96,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     values = {"target": server.name, "dry_run": choices.dry_run, **origin.values}
     values |= plan_values(plan, origin)
     if choices.dry_run:
-        output.value(values) if output.json else output.text("\n".join(lines))
+        output.answer(values, "\n".join(lines))
         return OK
     result, mapping = Restored.of(plan), None
     # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
@@ -118,10 +118,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
         summary += () if plan.is_empty else origin.closing
     for warning in _warnings(result):
         output.warning(warning)
-    if output.json:
-        output.value(values | _result_values(result, origin, mapping))
-    else:
-        output.text("\n".join(summary))
+    output.answer(values | _result_values(result, origin, mapping), "\n".join(summary))
     is_incomplete = result.conflicts or result.duplicates or result.uncertain or result.not_undone
     return CHECK_FAILED if is_incomplete and not saved.reasons <= {*LOST} else OK
 

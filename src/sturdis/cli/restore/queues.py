@@ -245,30 +245,20 @@ def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
 
 
 def _values(recovery: Found) -> dict[str, object]:
-    outcomes = recovery.outcomes
-    values: dict[str, object] = {
-        fate: [
+    def listed(ids: Callable[[Outcome], Sequence[str]]) -> list[dict[str, object]]:
+        return [
             queue_values(outcome.queue) | {"id": job}
-            for outcome in outcomes
-            for job in outcome.examples.get(fate, ())
+            for outcome in recovery.outcomes
+            for job in ids(outcome)
         ]
-        for fate in NAMED
-    }
-    values["may_have_run"] = [
-        queue_values(outcome.queue) | {"id": job}
-        for outcome in outcomes
-        for job in outcome.examples.get("unknown", ())
-    ]
-    values["removed_schedulers"] = [
-        queue_values(outcome.queue) | {"id": name}
-        for outcome in outcomes
-        for name in outcome.removed_schedulers
-    ]
-    values["unwritable"] = [
-        queue_values(outcome.queue) | {"id": job}
-        for outcome in outcomes
-        for job in outcome.unwritable
-    ]
+
+    def examples(fate: str) -> list[dict[str, object]]:
+        return listed(lambda outcome: outcome.examples.get(fate, ()))
+
+    values: dict[str, object] = {fate: examples(fate) for fate in NAMED}
+    values["may_have_run"] = examples("unknown")
+    values["removed_schedulers"] = listed(lambda outcome: outcome.removed_schedulers)
+    values["unwritable"] = listed(lambda outcome: outcome.unwritable)
     values["unopened_until_ms"] = recovery.unopened and recovery.unopened.until_ms
     values["back_already"] = _back_already(recovery)
     values["other_accidents"] = [

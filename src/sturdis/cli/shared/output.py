@@ -49,6 +49,14 @@ class Output:
         with contextlib.suppress(OutputError):
             self.text(text, err=True)
 
+    def answer(self, value: object, text: str) -> None:
+        """Print `value` with `--json`, else `text`."""
+        self.value(value) if self.json else self.text(text)
+
+    def event(self, value: object, text: str, *, err: bool = False) -> None:
+        """Print `value` with `--json`, to stderr if `err`; else `text` as a side message."""
+        self.value(value, err=err) if self.json else self.aside(text)
+
     def value(self, value: object, *, err: bool = False) -> None:
         """Print one value as one line of JSON."""
         import json

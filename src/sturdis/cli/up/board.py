@@ -29,9 +29,7 @@ def beside(
             if isinstance(notice, Ready):
                 address = Address(notice.serving.host, notice.serving.port, password=password)
                 page = running.enter_context(board.Board(command, address))
-                if output.json:
-                    output.value({"event": "board", "url": page.url}, err=beside_command)
-                else:
-                    output.aside(f"sturdis: {page.url}  bull-board")
+                text = f"sturdis: {page.url}  bull-board"
+                output.event({"event": "board", "url": page.url}, text, err=beside_command)
 
         yield notify_and_serve

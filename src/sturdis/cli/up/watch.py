@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from sturdis import units
@@ -58,11 +59,7 @@ def beside(
 def _watching(
     output: Output, request: UpRequest, settings: Settings, server: UpServer, port: int
 ) -> Iterator[None]:
-    def event(values: dict[str, object], text: str) -> None:
-        if output.json:
-            output.value(values, err=bool(request.command))
-        else:
-            output.aside(text)
+    event = partial(output.event, err=bool(request.command))
 
     def show(view: View) -> None:
         if view.told:
