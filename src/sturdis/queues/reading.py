@@ -67,15 +67,10 @@ def look_on(masters: Masters, names: Names) -> Sight:
                         unreadable += 1
                     else:
                         by_queue[result.queue] = result
-                paused = [
-                    queue for queue in on_master if queue in by_queue and by_queue[queue].is_paused
-                ]
+                read = [queue for queue in on_master if queue in by_queue]
+                paused = [queue for queue in read if by_queue[queue].is_paused]
                 pauses |= _pauses(link, paused)
-                busy = [
-                    queue
-                    for queue in on_master
-                    if queue in by_queue and by_queue[queue].counts.get("active")
-                ]
+                busy = [queue for queue in read if by_queue[queue].counts.get("active")]
                 started |= _oldest_starts(link, busy)
     connected = search.workers(masters)
     workers = (

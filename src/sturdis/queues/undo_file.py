@@ -5,7 +5,6 @@ import os
 import secrets
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Self
 
 from sturdis import formats
 from sturdis.bullmq.queues import Queue
@@ -112,9 +111,6 @@ class Export(contextlib.AbstractContextManager["Export"]):
     def _commit(self) -> None:
         if self._file is not None:
             self._committed_size = self._file.tell()
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_error: object) -> None:
         if self._file is None or self.path is None:

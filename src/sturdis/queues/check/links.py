@@ -130,7 +130,8 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
         else:
             jobless.append((scheduler, job))
     taken = {job.id for _scheduler, job in running}
-    is_adding = any(job.startswith(layout.SCHEDULED) for job in _active(checked))
+    (active,) = ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
+    is_adding = any(job.startswith(layout.SCHEDULED) for job in strings(active))
     for scheduler, last in jobless:
         if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
             continue  # older releases advance the time first, and add the job with a second call
@@ -173,10 +174,6 @@ def _read_schedulers(
 def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
     """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
     return checked.index.scheduled(checked.queue, due_ms, due_ms)
-
-
-def _active(checked: CheckedQueue) -> Sequence[bytes]:
-    return strings(ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])[0])
 
 
 def _job_by_time(

@@ -49,10 +49,10 @@ def problems_of(
 ) -> Iterator[Problem]:
     """Yield the problems of a database; `connected` are the workers, None if not visible."""
     for queue in check.chosen:
-        by_kind = {
-            kind: _confirmed(check, queue, kind, cases, size)
-            for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue)
-        }
+        by_kind: dict[Kind, Problem] = {}
+        for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue):
+            first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
+            by_kind[kind] = to_problem(queue, first, cases, size)
         if unknown := check.census.shares.get((queue, Kind.UNKNOWN_KEYS.value)):
             hashes = by_kind.get(Kind.UNKNOWN_KEYS, Problem(Kind.UNKNOWN_KEYS, queue, 0))
             by_kind[Kind.UNKNOWN_KEYS] = replace(
@@ -67,11 +67,6 @@ def problems_of(
         yield Problem(_kind_of_remains(check, queue), queue, tally.count, examples, size=tally.size)
     if connected is not None:
         yield from _abandoned(check, connected)
-
-
-def _confirmed(check: DatabaseCheck, queue: Queue, kind: Kind, cases: int, size: int) -> Problem:
-    first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
-    return to_problem(queue, first, cases, size)
 
 
 def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0) -> Problem:

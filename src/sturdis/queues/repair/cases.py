@@ -14,11 +14,10 @@ from sturdis.bullmq.problems import Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import reader
 from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
-from sturdis.local import clock
 from sturdis.queues.check.index import Finding
 from sturdis.redis import flows
 from sturdis.redis.client import Link, ask, ask_each
-from sturdis.replies import Reply, mapping, text
+from sturdis.replies import mapping, text
 
 CHILDREN_AT_ONCE = 50
 
@@ -82,7 +81,7 @@ def expiring(link: Link, queue: Queue, found: Sequence[Finding]) -> set[bytes]:
         [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
     )
     pairs = zip(found, ask_each(link, batches), strict=True)
-    return {finding.name for finding, ttls in pairs if any(map(_expiry, ttls))}
+    return {finding.name for finding, ttls in pairs if any(map(reader.expiry, ttls))}
 
 
 def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
@@ -90,11 +89,6 @@ def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]
     cases = with_keys(link, queue, found)
     _add_deduplication(link, queue, cases)
     return cases
-
-
-def _expiry(left_ms: Reply) -> int | None:
-    """Return the Unix time in ms for a reply to PTTL; None: the key does not expire."""
-    return clock.now_ms() + left_ms if isinstance(left_ms, int) and left_ms >= 0 else None
 
 
 def _add_keys(
@@ -105,7 +99,7 @@ def _add_keys(
         entry for entry, actual in zip(wanted, types, strict=True) if actual == kind.encode()
     ]
     keys = [queue.key(suffix) for _case, suffix in present]
-    expiries = [*map(_expiry, ask(link, [("PTTL", key) for key in keys]))]
+    expiries = [*map(reader.expiry, ask(link, [("PTTL", key) for key in keys]))]
     contents = reader.read_keys(link, kind, keys)
     for (case, suffix), values, expires in zip(present, contents, expiries, strict=True):
         if values:
