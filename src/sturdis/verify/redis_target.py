@@ -351,7 +351,8 @@ class RedisTarget:
             host = _machine(connection, info, config, changes, cache)
             # Before any key of this run exists.
             keys = read_keys(connection, self._search_seconds, self._known)
-            slots = _slots(connection, info)
+            fields = {} if isinstance(info, Unseen) else info
+            slots = _slots(connection, fields)
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
             return ServerFacts(
@@ -375,9 +376,9 @@ class RedisTarget:
                 slots=slots,
                 sentinels=sentinels.observe(self._watched_by, address),
                 writes_paused=paused,
-                is_watched=server_state.is_watched(connection) if _replicates(info) else None,
-                needs_tags=_is_dragonfly(info) and dragonfly.needs_tags(connection),
-                provider=providers.of(address, {} if isinstance(info, Unseen) else info),
+                is_watched=server_state.is_watched(connection) if _replicates(fields) else None,
+                needs_tags=servers.is_dragonfly(fields) and dragonfly.needs_tags(connection),
+                provider=providers.of(address, fields),
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
@@ -460,21 +461,14 @@ def _ping(connection: Link) -> Pinged | Unseen:
     return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
 
 
-def _is_dragonfly(info: Mapping[str, str] | Unseen) -> bool:
-    return not isinstance(info, Unseen) and servers.is_dragonfly(info)
-
-
-def _replicates(info: Mapping[str, str] | Unseen) -> bool:
+def _replicates(info: Mapping[str, str]) -> bool:
     """Return whether the server has a master, or needs replicas for writes."""
-    fields = ("master_host", "min_slaves_good_slaves")
-    return not isinstance(info, Unseen) and any(field in info for field in fields)
+    return "master_host" in info or "min_slaves_good_slaves" in info
 
 
-def _slots(connection: Link, info: Mapping[str, str] | Unseen) -> SlotMap | Unseen | None:
+def _slots(connection: Link, info: Mapping[str, str]) -> SlotMap | Unseen | None:
     """Return the slot map of the server's Redis Cluster; None if it is not a cluster node."""
-    if isinstance(info, Unseen) or info.get("cluster_enabled") != "1":
-        return None
-    if dragonfly.emulates_cluster(connection):
+    if info.get("cluster_enabled") != "1" or dragonfly.emulates_cluster(connection):
         return None
     reply = connection.call("CLUSTER", "NODES")
     if isinstance(reply, ErrorReply):

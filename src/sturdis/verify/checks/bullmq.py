@@ -56,15 +56,13 @@ def _job(_spec: Spec, facts: ServerFacts) -> Judgement:
     job = facts.job
     if isinstance(job, Unseen):
         return unseen(job, facts.commands.redis("acl", "whoami"))
+    show_errors = facts.commands.redis("info", "errorstats")
     if isinstance(job, Refused):
-        return failed(job.reason, facts.commands.redis("info", "errorstats"))
+        return failed(job.reason, show_errors)
     evidence = f"{job.queue}:{job.job_id}: {job.state}"
     if job.state == "completed" and job.sent == job.returned:
         return passed(f"{evidence} after {job.milliseconds:.0f} ms, then cleaned up")
-    return failed(
-        f"{evidence}; sent {job.sent!r}, returned {job.returned!r}",
-        facts.commands.redis("info", "errorstats"),
-    )
+    return failed(f"{evidence}; sent {job.sent!r}, returned {job.returned!r}", show_errors)
 
 
 def _features(_spec: Spec, facts: ServerFacts) -> Judgement:

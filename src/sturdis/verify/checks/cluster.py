@@ -1,7 +1,7 @@
 """Checks on the deployment's Kubernetes objects: pod, PVC, Service and monitoring."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -124,14 +124,12 @@ def _image(_spec: Spec, facts: ServerFacts) -> Judgement:
         if running.get(name) != image
     ]
     unpinned = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
+    apply = cluster.commands.sturdis("apply")
     if unpinned:
-        evidence = "; ".join(unpinned)
-        return failed(
-            f"{evidence}: without a tag, or with one that moves",
-            f"set a release in the spec, then {cluster.commands.sturdis('apply')}",
-        )
+        evidence = f"{'; '.join(unpinned)}: without a tag, or with one that moves"
+        return failed(evidence, f"set a release in the spec, then {apply}")
     if mismatched:
-        return failed("; ".join(mismatched), cluster.commands.sturdis("apply"))
+        return failed("; ".join(mismatched), apply)
     return passed(", ".join(running.values()))
 
 
@@ -348,8 +346,8 @@ def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
     The text is meant to be appended to the Service's name.
     """
     if not selects(service, pod):
-        selector = service["spec"].get("selector") or {}
-        return f": its selector {_as_text(selector)} does not match the pod's labels"
+        selector = describe_selector({"matchLabels": service["spec"].get("selector")})
+        return f": its selector {selector} does not match the pod's labels"
     ports = service["spec"].get("ports", ())
     port = next((port for port in ports if port["port"] == wanted), None)
     if port is None:
@@ -391,10 +389,6 @@ def _pod_port(pod: Manifest, port: int | str) -> int | None:
             if exposed.get("name") == port:
                 return int(exposed["containerPort"])
     return None
-
-
-def _as_text(labels: Mapping[str, str]) -> str:
-    return ",".join(f"{key}={value}" for key, value in labels.items()) or "(none)"
 
 
 def _address(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -443,27 +437,26 @@ def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
 def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
     """Judge each step from a Prometheus through the monitor and a Service to the pod."""
     services = known(cluster.services, cluster.commands.kubectl("get", "services"))
+    apply = cluster.commands.sturdis("apply")
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
     namespaces = namespace_selector.get("matchNames") or [spec.namespace]
     if not namespace_selector.get("any") and spec.namespace not in namespaces:
         evidence = f"{ref} looks only in namespace {', '.join(namespace_selector['matchNames'])}"
-        return failed(evidence, cluster.commands.sturdis("apply"))
-    selected = [service for service in services if _is_monitored(monitor, service)]
+        return failed(evidence, apply)
+    selector = monitor["spec"].get("selector", {})
+    selected = [
+        service
+        for service in services
+        if matches(selector, service["metadata"].get("labels") or {})
+    ]
     if not selected:
-        labels = describe_selector(monitor["spec"].get("selector", {}))
-        return failed(
-            f"{ref} selects no Service: none is labelled {labels}",
-            cluster.commands.sturdis("apply"),
-        )
+        labels = describe_selector(selector)
+        return failed(f"{ref} selects no Service: none is labelled {labels}", apply)
     ports = _monitored_ports(monitor, selected, ref, cluster)
     if ports.verdict is not Verdict.PASS:
         return ports
     selection = judge_selection(monitor, spec.namespace, cluster)
     return Judgement(selection.verdict, f"{ports.seen}; {selection.seen}", selection.do)
-
-
-def _is_monitored(monitor: Manifest, service: Manifest) -> bool:
-    return matches(monitor["spec"].get("selector", {}), service["metadata"].get("labels") or {})
 
 
 def _monitored_ports(

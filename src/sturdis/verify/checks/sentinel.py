@@ -35,39 +35,28 @@ def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
     """Return the shell command that sends a SENTINEL subcommand to the first sentinel."""
     group = _sentinel_facts(facts)
     address = group.sentinels[0].address
+    words = ("sentinel", subcommand, group.master_name)
     if facts.cluster is not None:
-        arguments = (
-            "redis-cli",
-            "-p",
-            str(SENTINEL_PORT),
-            "sentinel",
-            subcommand,
-            group.master_name,
-        )
+        arguments = ("redis-cli", "-p", str(SENTINEL_PORT), *words)
         return facts.cluster.commands.kubectl("exec", address, "-c", "sentinel", "--", *arguments)
-    return replace(facts.commands, address=address).redis("sentinel", subcommand, group.master_name)
+    return replace(facts.commands, address=address).redis(*words)
 
 
 def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
     group = _sentinel_facts(facts)
     masters = {view.master for view in group.sentinels if view.master}
+    show = _sentinel_command(facts, "master")
     if not masters:
-        return unknown("no sentinel names a master", _sentinel_command(facts, "master"))
+        return unknown("no sentinel names a master", show)
     if len(masters) == 1:
         evidence = f"{group.master_name} is {masters.pop()}"
         if silent := [view.address for view in group.sentinels if not view.master]:
-            return unknown(
-                f"{evidence}; no answer from {', '.join(silent)}",
-                _sentinel_command(facts, "master"),
-            )
+            return unknown(f"{evidence}; no answer from {', '.join(silent)}", show)
         return passed(evidence)
     evidence = "; ".join(
         f"{view.address} names {view.master}" for view in group.sentinels if view.master
     )
-    do = (
-        f"{_sentinel_command(facts, 'master')}    again in 10 s: after a failover they agree "
-        "within seconds"
-    )
+    do = f"{show}    again in 10 s: after a failover they agree within seconds"
     return failed(evidence, do)
 
 
