@@ -121,13 +121,11 @@ def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) ->
             library.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
     script = (PACKAGE / "drill/load" / SCRIPT).read_bytes()
     data = {LIBRARY: packed.getvalue(), SCRIPT: script}
-    return {
-        "apiVersion": CONFIG_MAP.api_version,
-        "kind": CONFIG_MAP.kind,
-        "metadata": {"name": name, "namespace": namespace, "labels": dict(labels)},
-        "immutable": True,
-        "binaryData": {key: b64encode(content).decode() for key, content in data.items()},
-    }
+    return CONFIG_MAP.manifest(
+        metadata={"name": name, "namespace": namespace, "labels": dict(labels)},
+        immutable=True,
+        binaryData={key: b64encode(content).decode() for key, content in data.items()},
+    )
 
 
 READY_SECONDS = 180.0
@@ -288,7 +286,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
                 "namespace": self._spec.namespace,
                 "labels": dict(self._labels()),
             }
-            yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+            yield POD.manifest(metadata=metadata, spec=spec)
 
     def _affinity(self, *, is_first: bool) -> Manifest:
         affinity: Manifest = {}

@@ -109,7 +109,12 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         self._poller.start()
         self._polled.wait()
         if self._last is None:
-            raise _not_served("it did not answer INFO before it was killed")
+            raise DrillError(
+                "drill.not_served",
+                "the server did not serve as the drill needs",
+                why="it did not answer INFO before it was killed",
+                do=f"{sturdis()} doctor    shows what is wrong with it",
+            )
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -142,12 +147,3 @@ class LastInfo(AbstractContextManager["LastInfo"]):
             self._dead.set()
         finally:
             self._polled.set()
-
-
-def _not_served(why: str) -> DrillError:
-    return DrillError(
-        "drill.not_served",
-        "the server did not serve as the drill needs",
-        why=why,
-        do=f"{sturdis()} doctor    shows what is wrong with it",
-    )

@@ -11,7 +11,7 @@ from sturdis.drill.local.shim import SwitchWord
 from sturdis.local.clock import wait_for
 from sturdis.redis import client
 from sturdis.redis.client import Link
-from sturdis.replies import Reply
+from sturdis.replies import count
 
 FSYNC_WITHIN = 2.5
 """Seconds to wait for fsyncs. Under writes, `everysec` begins one each second."""
@@ -84,9 +84,5 @@ class ClockStepFault(ShimFault):
         """Delete `stalled-check` keys that would keep BullMQ from looking for stalled jobs."""
         with Link(self.rig.address) as link:
             batches = list(client.steps(link, "MATCH", "*:stalled-check"))
-            late = [key for keys in batches for key in keys if _is_late(link.call("PTTL", key))]
+            late = [key for keys in batches for key in keys if count(link.call("PTTL", key)) > LATE]
             return sum(link.call("DEL", key) == 1 for key in late)
-
-
-def _is_late(milliseconds: Reply) -> bool:
-    return isinstance(milliseconds, int) and milliseconds > LATE

@@ -22,6 +22,7 @@ from sturdis.drill.local.server import CLOCK
 from sturdis.errors import DataError, DrillError, SturdisError
 from sturdis.local import data_folder
 from sturdis.redis.client import Link
+from sturdis.replies import strings
 
 TRIES = 100
 """Maximum random draws to find a cut inside a command or transaction; nine in ten are."""
@@ -280,8 +281,7 @@ class BitFlipsFault(CopiesFault):
 def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
     """Return each key that does not expire with a digest of its value."""
     with Link(server.address) as link:
-        reply = link.call("KEYS", "*")
-        keys = [key for key in reply if isinstance(key, bytes)] if isinstance(reply, tuple) else []
+        keys = strings(link.call("KEYS", "*"))
         ttls = link.call_all([("PTTL", key) for key in keys])
         lasting = [key for key, ttl in zip(keys, ttls, strict=True) if ttl == -1]
         digests = link.call_all([("DEBUG", "DIGEST-VALUE", key) for key in lasting])

@@ -18,7 +18,7 @@ from sturdis.drill.scenario import Figures
 from sturdis.errors import TargetError
 from sturdis.local.clock import wait_for
 from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply
+from sturdis.replies import ErrorReply, Reply, strings
 
 REFUSED_WITHIN = 10.0
 """Longest wait for the first refused write, in seconds."""
@@ -192,11 +192,9 @@ class MemoryFullFault(RigFault):
 
     def _queues(self) -> Iterator[tuple[str, str]]:
         """Return all queues, by prefix and name."""
-        keys = self.rig.call("KEYS", "*:id")
-        for key in keys if isinstance(keys, tuple) else ():
-            if isinstance(key, bytes):
-                prefix, name, _id = key.decode().rsplit(":", 2)
-                yield prefix, name
+        for key in strings(self.rig.call("KEYS", "*:id")):
+            prefix, name, _id = key.decode().rsplit(":", 2)
+            yield prefix, name
 
 
 MOST_STARTS = 5

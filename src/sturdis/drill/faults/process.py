@@ -3,7 +3,7 @@
 import re
 import shutil
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from sturdis.aof import guard
 from sturdis.drill import fault_options, journal
@@ -14,9 +14,6 @@ from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.local import data_folder
 from sturdis.local.clock import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 REWRITE_BEGINS_WITHIN = 5.0
 LOADING_BEGINS_WITHIN = 10.0
@@ -51,7 +48,7 @@ class KillFault(RigFault):
     """
 
     options: fault_options.Kill
-    _unfinished: "Sequence[Path]" = ()
+    _unfinished: Sequence[Path] = ()
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill the server at the moment that the drill asks for."""
