@@ -168,7 +168,7 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     optional += _gaps(result) if result.jobs_now != "unknown" else ()
     if result.coverage is None and not result.is_wrong_now:  # a folder's notes warn of a loss
         lines += map(findings.entry, _notes(result))
-    elif not present:
+    elif result.coverage is None or not present:
         optional += _notes(result)
     last = _summary(result, f"{result.counts}; --verbose shows all")
     used = "\n\n".join(("answer", *accounts, "\n".join((*lines, last)))).count("\n") + 1
