@@ -46,8 +46,7 @@ KEY_FILE = f"{KEY_FOLDER}/key"
 
 def selector(spec: Spec) -> dict[str, str]:
     """Return the labels of the archiver's pod, which the server's Services do not match."""
-    name = pod_scripts.archive_name(spec)
-    return {"app.kubernetes.io/name": name, metadata.MANAGED_BY: metadata.MANAGER}
+    return metadata.selector_of(pod_scripts.archive_name(spec))
 
 
 def objects(spec: Spec, store: str) -> dict[str, Manifest]:
@@ -82,7 +81,7 @@ def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
     admitted = [
         {"podSelector": {"matchLabels": labels}}
-        for labels in (metadata.selector(spec), _proof_selector(spec))
+        for labels in (metadata.selector(spec), metadata.selector_of(metadata.proof_name(spec)))
     ]
     rule = {"from": admitted, "ports": [{"protocol": "TCP", "port": COMPONENT}]}
     return network.ingress_policy(_meta(spec), selector(spec), rule)
@@ -101,7 +100,7 @@ def _proof(spec: Spec) -> Manifest:
         "volumes": volumes,
         **workload.placement(spec.pod),
     }
-    labels = _proof_selector(spec) | spec.labels
+    labels = metadata.selector_of(metadata.proof_name(spec)) | spec.labels
     job = {
         "backoffLimit": 1,
         "activeDeadlineSeconds": pod_scripts.PROOF_SECONDS,
@@ -157,11 +156,6 @@ def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:
         "env": [*logins, address],
         "volumeMounts": mounts,
     }
-
-
-def _proof_selector(spec: Spec) -> dict[str, str]:
-    name = metadata.proof_name(spec)
-    return {"app.kubernetes.io/name": name, metadata.MANAGED_BY: metadata.MANAGER}
 
 
 def _meta(spec: Spec, annotations: dict[str, str] | None = None) -> Manifest:

@@ -53,7 +53,7 @@ def objects(spec: Spec, image: str) -> dict[str, Manifest]:
 
 def _selector(spec: Spec) -> dict[str, str]:
     """Return the labels of bull-board's pods, which the server's Services do not match."""
-    return metadata.selector(spec) | {"app.kubernetes.io/name": name(spec)}
+    return metadata.selector_of(name(spec))
 
 
 def _config_map(spec: Spec) -> Manifest:

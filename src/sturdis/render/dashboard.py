@@ -109,7 +109,8 @@ def _server(spec: Spec) -> Iterator[Panel]:
             ("loading its data", monitoring.metric(spec, "redis_loading_dump_file")),
         ),
     )
-    yield Panel("Uptime", "s", (_by_instance(spec, "redis_uptime_in_seconds"),))
+    uptime = monitoring.metric(spec, "redis_uptime_in_seconds")
+    yield Panel("Uptime", "s", (("{{instance}}", uptime),))
     yield Panel(
         "Memory",
         "bytes",
@@ -231,10 +232,6 @@ def _archive(spec: Spec) -> Iterator[Panel]:
     if spec.archive.prove:
         since = ("proven", monitoring.unproven_seconds(spec))
         yield Panel("Since the archive was proven", "s", (since,), "RedisArchiveUnproven")
-
-
-def _by_instance(spec: Spec, metric: str) -> tuple[str, str]:
-    return "{{instance}}", monitoring.metric(spec, metric)
 
 
 def _rate(spec: Spec, counter: str, legend: str) -> tuple[str, str]:

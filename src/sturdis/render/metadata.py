@@ -38,7 +38,12 @@ def selector(spec: Spec) -> dict[str, str]:
 
     app.kubernetes.io/instance is not used, since Argo CD may overwrite it.
     """
-    return {"app.kubernetes.io/name": spec.name, MANAGED_BY: MANAGER}
+    return selector_of(spec.name)
+
+
+def selector_of(name: str) -> dict[str, str]:
+    """Return the labels that select the pods of the workload with this name."""
+    return {"app.kubernetes.io/name": name, MANAGED_BY: MANAGER}
 
 
 def is_rendered(stateful_set: Manifest) -> bool:
@@ -116,7 +121,7 @@ def proxy_name(spec: Spec) -> str:
 
 def proxy_selector(spec: Spec) -> dict[str, str]:
     """Return the labels of the proxy's pods, which no selector of the servers matches."""
-    return selector(spec) | {"app.kubernetes.io/name": proxy_name(spec)}
+    return selector_of(proxy_name(spec))
 
 
 RESTORING = "restore"

@@ -80,18 +80,16 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
 
 def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     """Return the text of `sentinel.sh`, in POSIX sh, which replaces itself with the sentinel."""
-    values = chain(
-        _values_of_errors(),
-        (
-            ("master_name", metadata.master_name(spec)),
-            ("server_port", str(REDIS_PORT)),
-            ("sentinel_port", str(SENTINEL_PORT)),
-            ("data", paths.data),
-            ("parts", f"{paths.data}/{guard.FOLDER}"),
-            ("conf", paths.conf),
-            ("acl_file", paths.sentinel_users),
-            ("secret", spec.access.password_secret or ""),
-        ),
+    values = (
+        ("exit_statuses", _exit_statuses()),
+        ("master_name", metadata.master_name(spec)),
+        ("server_port", str(REDIS_PORT)),
+        ("sentinel_port", str(SENTINEL_PORT)),
+        ("data", paths.data),
+        ("parts", f"{paths.data}/{guard.FOLDER}"),
+        ("conf", paths.conf),
+        ("acl_file", paths.sentinel_users),
+        ("secret", spec.access.password_secret or ""),
     )
     users = f"{script_part('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
     rest = map(script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
@@ -204,13 +202,9 @@ def _values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
     yield "oldest_release", str(_number(servers.OLDEST[:2]))
     yield "rdb_of_releases", " ".join(_rdb_of_releases())
     yield "newest_shared_rdb", str(servers.NEWEST_SHARED_RDB)
-    yield from _values_of_errors()
+    yield "exit_statuses", _exit_statuses()
     yield "offline", _offline(spec)
     yield "repair", "sturdis repair (docs/repair.md, on Kubernetes)"
-
-
-def _values_of_errors() -> Iterator[tuple[str, str]]:
-    yield "exit_statuses", " ".join(_exit_statuses())
 
 
 def _sentinel_values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
@@ -295,9 +289,9 @@ def _number(release: tuple[int, ...]) -> int:
     return major * 1000 + minor
 
 
-def _exit_statuses() -> Iterator[str]:
-    for family in sorted({code.partition(".")[0] for code in REFUSALS}):
-        yield f"{family}={FAMILIES[family].exit_status}"
+def _exit_statuses() -> str:
+    families = sorted({code.partition(".")[0] for code in REFUSALS})
+    return " ".join(f"{family}={FAMILIES[family].exit_status}" for family in families)
 
 
 def _offline(spec: Spec) -> str:

@@ -94,22 +94,20 @@ def pod(
     volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
     # The archiver's Service and ReplicaSet must not select it.
     name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
-    return {
-        "apiVersion": POD.api_version,
-        "kind": POD.kind,
-        "metadata": {
+    return POD.manifest(
+        metadata={
             "name": name,
             "namespace": archiver["metadata"]["namespace"],
             "labels": template["metadata"]["labels"] | name_label,
             "annotations": template["metadata"].get("annotations") or {},
         },
-        "spec": template["spec"] | init_containers | {
+        spec=template["spec"] | init_containers | {
             "containers": [task],
             "volumes": [*template["spec"].get("volumes", ()), *volumes],
             "restartPolicy": "Never",
             "terminationGracePeriodSeconds": STOP_SECONDS,
         },
-    }  # fmt: skip
+    )  # fmt: skip
 
 
 def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Manifest:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from sturdis import units
-from sturdis.commands import shell_command
+from sturdis.commands import PLAIN
 from sturdis.invocation import COMMAND, POD_NAMESPACE
 from sturdis.manifests import Manifest
 from sturdis.render import archive, companions, metadata, network, workload
@@ -44,37 +44,26 @@ def objects(spec: Spec) -> dict[str, Manifest]:
     return {"watch-networkpolicy.yaml": _network_policy(spec), "watch.yaml": _deployment(spec)}
 
 
-def _selector(spec: Spec) -> dict[str, str]:
-    return metadata.selector(spec) | {"app.kubernetes.io/name": name(spec)}
-
-
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy, which admits nobody; it does not apply to a port-forward."""
     meta = metadata.meta(spec, name(spec), component=COMPONENT)
-    return network.ingress_policy(meta, _selector(spec))
+    return network.ingress_policy(meta, metadata.selector_of(name(spec)))
 
 
 def _deployment(spec: Spec) -> Manifest:
     """Return the Deployment. The old pod stops first, so that no message is sent twice."""
     skipped = workload.scanner_annotations(_scanner_exceptions(spec))
     meta = metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped)
-    return companions.one_pod(spec, meta, _selector(spec), _pod(spec))
+    return companions.one_pod(spec, meta, metadata.selector_of(name(spec)), _pod(spec))
 
 
 def container(spec: Spec) -> Manifest:
     """Return the container, with the archiver's access to the server and to the archive."""
     target = archive.sentinels(spec) if metadata.is_replicated(spec) else archive.server(spec)
     # With a terminal, since a command that changes jobs asks first.
-    kubectl_exec = (
-        "kubectl",
-        "-n",
-        spec.namespace,
-        "exec",
-        "-it",
-        f"deployment/{name(spec)}",
-        "--",
-    )
-    advice = {COMMAND: shell_command(*kubectl_exec, "sturdis"), POD_NAMESPACE: spec.namespace}
+    words = ("exec", "-it", f"deployment/{name(spec)}", "--", "sturdis")
+    command = PLAIN.kubectl(*words, namespace=spec.namespace)
+    advice = {COMMAND: command, POD_NAMESPACE: spec.namespace}
     variables = [{"name": key, "value": value} for key, value in advice.items()]
     access = archive.environment(spec)
     urls = {"secretRef": {"name": spec.monitoring.watch.secret}}

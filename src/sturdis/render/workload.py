@@ -422,10 +422,8 @@ def restore_container(spec: Spec) -> Manifest:
 
 def _probes(spec: Spec) -> Manifest:
     """Return the probes, which read the reply: docs/decisions/supervision.md#probes."""
-    period, timeout = (
-        round(liveness.PROBE_SECONDS),
-        {"timeoutSeconds": round(liveness.PROBE_SECONDS)},
-    )
+    period = round(liveness.PROBE_SECONDS)
+    timeout = {"timeoutSeconds": period}
     attempts = math.ceil(_budget(spec) / START_PERIOD)
     liveness_failures = liveness.silent_probes(specs.longest_script(spec))
     # A replica counts as started even while it has no master to sync from.
