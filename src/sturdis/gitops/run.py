@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from sturdis import formats
@@ -255,8 +254,8 @@ def _refused(file: Path, action: str, error: OSError) -> OutputError:
 def _deploying(file: SpecFile, environment: str) -> SpecFile:
     file.deployment(environment)  # raises if there is none
     spec = file.base.spec
-    chosen = msgspec.structs.replace(spec.gitops, environment=environment)
-    return replace(file, base=replace(file.base, spec=msgspec.structs.replace(spec, gitops=chosen)))
+    chosen = replace(spec.gitops, environment=environment)
+    return replace(file, base=replace(file.base, spec=replace(spec, gitops=chosen)))
 
 
 def _source(file: SpecFile, folder: Path) -> Source | None:

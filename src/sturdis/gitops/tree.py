@@ -71,7 +71,8 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
             own_files[f"overlays/{environment}/{path}"] = text
     files = {f"{APPS}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
-        files[f"{APPS}/{name}.yaml"] = _write(_application(file, source))
+        application = objects.application(file.base.spec, source, deployed_path(file))
+        files[f"{APPS}/{name}.yaml"] = _write(application)
     if any(specs.storage_class(item.spec) == objects.NAME for item in deployments):
         files[f"{SHARED}{objects.NAME}.yaml"] = _write(objects.storage_class())
     return dict(sorted(files.items()))
@@ -129,10 +130,6 @@ def deployed_path(file: SpecFile) -> str:
     environment = spec.gitops.environment
     known = environment in file.environments
     return f"{APPS}/{spec.name}/" + (f"overlays/{environment}" if known else "base")
-
-
-def _application(file: SpecFile, source: Source) -> Manifest:
-    return objects.application(file.base.spec, source, deployed_path(file))
 
 
 def _base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str, str]]:

@@ -54,7 +54,8 @@ def work_tree_around(folder: Path) -> WorkTree | None:
     prefix = _git(existing, "rev-parse", "--show-prefix")
     if prefix is None:
         return None
-    return WorkTree(existing, _posix(Path(prefix) / folder.relative_to(existing)))
+    path = Path(prefix) / folder.relative_to(existing)
+    return WorkTree(existing, "" if path == Path() else path.as_posix())
 
 
 def _git(folder: Path, *arguments: str) -> str | None:
@@ -85,10 +86,6 @@ def _git_failed(folder: Path, why: str) -> SpecError:
         why=why,
         do="git status there says how to fix it; the Application needs the path in the work tree",
     )
-
-
-def _posix(path: Path) -> str:
-    return "" if path == Path() else path.as_posix()
 
 
 def _without_login(address: str) -> str:
