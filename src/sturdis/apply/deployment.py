@@ -15,7 +15,7 @@ from sturdis.apply.passwords import NewSecret
 from sturdis.apply.plan import Action, Step
 from sturdis.apply.proxy import proxy_troubles
 from sturdis.apply.takeover import OURS, SETTING
-from sturdis.errors import ClusterError
+from sturdis.errors import ClusterError, suppress_codes
 from sturdis.facts import Login, Unseen
 from sturdis.kubernetes import errors, logins, owners, streams
 from sturdis.kubernetes.api import Cluster, is_gone
@@ -495,15 +495,11 @@ class Deployment:
         return frozenset(key for key, value in (secret.get("data") or {}).items() if value)
 
     def _applications(self) -> frozenset[str]:
-        try:
-            if not self.cluster.serves(facts.APPLICATION):
-                return frozenset()
-            applications = self.cluster.list(facts.APPLICATION)
-        except ClusterError as error:
-            if error.code != "cluster.forbidden":
-                raise
-            return frozenset()
-        return frozenset(item["metadata"]["name"] for item in applications)
+        with suppress_codes("cluster.forbidden"):
+            if self.cluster.serves(facts.APPLICATION):
+                applications = self.cluster.list(facts.APPLICATION)
+                return frozenset(item["metadata"]["name"] for item in applications)
+        return frozenset()
 
 
 def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:

@@ -31,8 +31,7 @@ class NewSecret:
     def manifest(self, spec: Spec) -> Manifest:
         """Return the Secret's manifest."""
         data = {key: b64encode(text.encode()).decode() for key, text in self.passwords.items()}
-        head = {"apiVersion": SECRET.api_version, "kind": SECRET.kind, "type": "Opaque"}
-        return head | {"metadata": metadata.meta(spec, self.name), "data": data}
+        return SECRET.manifest(type="Opaque", metadata=metadata.meta(spec, self.name), data=data)
 
 
 def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:

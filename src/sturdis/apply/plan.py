@@ -120,30 +120,26 @@ def intend(
         facts: The state of the deployment, after `objections.refuse` has passed.
         adopt: Whether to take over objects that others made.
     """
-    return tuple(_intentions(spec, objects, facts, adopt=adopt))
+    label = label_step(spec, facts)
+    steps = tuple(_object_step(manifest, facts, adopt=adopt) for manifest in objects)
+    # The label comes first, so that the Services and the StatefulSet never lose the pod.
+    return (label, *steps) if label else steps
 
 
-def _intentions(
-    spec: Spec, objects: Sequence[Manifest], facts: Facts, *, adopt: bool
-) -> Iterator[Step]:
-    # First, so that the Services and the StatefulSet never lose the pod.
-    if label := label_step(spec, facts):
-        yield label
-    for manifest in objects:
-        ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
-        if ref.kind == NAMESPACE:
-            yield _namespace_step(manifest, facts)
-        elif ref.kind in facts.unserved:
-            yield Step(Action.SKIP, ref, note=f"the cluster has no CRD {ref.kind.kind}")
-        elif ref.kind == STATEFUL_SET:
-            yield _stateful_set_step(manifest, facts, adopt=adopt)
-        elif live is None:
-            yield Step(Action.CREATE, ref, manifest)
-        elif ref.kind == SERVICE and _is_headless(live) != _is_headless(manifest):
-            note = "clusterIP cannot be changed; the Service is missing for a moment"
-            yield Step(Action.RECREATE, ref, manifest, _uid(live), note=note)
-        else:
-            yield Step(Action.CHANGE, ref, manifest, force=adopt)
+def _object_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
+    ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
+    if ref.kind == NAMESPACE:
+        return _namespace_step(manifest, facts)
+    if ref.kind in facts.unserved:
+        return Step(Action.SKIP, ref, note=f"the cluster has no CRD {ref.kind.kind}")
+    if live is None:
+        return Step(Action.CREATE, ref, manifest)
+    if ref.kind == STATEFUL_SET:
+        return _stateful_set_step(manifest, live, adopt=adopt)
+    if ref.kind == SERVICE and _is_headless(live) != _is_headless(manifest):
+        note = "clusterIP cannot be changed; the Service is missing for a moment"
+        return Step(Action.RECREATE, ref, manifest, _uid(live), note=note)
+    return Step(Action.CHANGE, ref, manifest, force=adopt)
 
 
 def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
@@ -157,10 +153,8 @@ def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
     return Step(Action.CHANGE, ref, manifest)
 
 
-def _stateful_set_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
-    ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
-    if live is None:
-        return Step(Action.CREATE, ref, manifest)
+def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> Step:
+    ref = ref_of(manifest)
     fixed = immutable_changes(manifest, live)
     if fixed or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
         why = f"{', '.join(fixed)} cannot be changed; " if fixed else ""
