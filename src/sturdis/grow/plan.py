@@ -74,15 +74,10 @@ def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
 
 def template_size(stateful_set: Manifest) -> int:
     """Return the bytes that a StatefulSet's `data` claim template requests; 0 without one."""
-    template = _template(stateful_set["spec"])
-    return 0 if template is None else asked_bytes(template)
-
-
-def _template(spec: Mapping[str, Any]) -> Manifest | None:
-    templates = spec.get("volumeClaimTemplates") or ()
-    return next(
-        (template for template in templates if template["metadata"]["name"] == VOLUME), None
-    )
+    for template in stateful_set["spec"].get("volumeClaimTemplates") or ():
+        if template["metadata"]["name"] == VOLUME:
+            return asked_bytes(template)
+    return 0
 
 
 PATCH = "$patch"
@@ -278,7 +273,7 @@ def _helm_release(spec: Spec, facts: Facts) -> str:
 
 def set_of(spec: Spec, facts: Facts) -> Manifest | None:
     """Return the deployment's StatefulSet as it is."""
-    return facts.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    return facts.stateful_set(spec)
 
 
 def is_orphaned(spec: Spec, facts: Facts) -> bool:
