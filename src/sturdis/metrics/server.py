@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from sturdis import replies, servers
-from sturdis.metrics.samples import Kind, Metric, Sample
+from sturdis.metrics.samples import Metric, Sample
 
 SECTIONS = (
     "server", "clients", "memory", "persistence", "stats", "replication", "cpu", "commandstats",
@@ -27,15 +27,11 @@ class Field:
 
 
 def _gauge(field: str, name: str, meaning: str, *, per: int = 1) -> Field:
-    return _field("gauge", field, name, meaning, per)
+    return Field(field, Metric(f"redis_{name}", "gauge", meaning), per)
 
 
 def _counter(field: str, name: str, meaning: str, *, per: int = 1) -> Field:
-    return _field("counter", field, name, meaning, per)
-
-
-def _field(kind: Kind, field: str, name: str, meaning: str, per: int) -> Field:
-    return Field(field, Metric(f"redis_{name}", kind, meaning), per)
+    return Field(field, Metric(f"redis_{name}", "counter", meaning), per)
 
 
 MICROSECONDS = 1_000_000
