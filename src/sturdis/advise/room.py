@@ -85,12 +85,7 @@ def rooms(
         _disk(facts, info),
         _clients(info),
     )
-    known = sorted((room for room in resources if room.times is not None), key=_times)
-    return (*known, *(room for room in resources if room.times is None))
-
-
-def _times(room: Room) -> float:
-    return room.times or 0.0
+    return tuple(sorted(resources, key=lambda room: (room.times is None, room.times or 0.0)))
 
 
 def _ratio(most: float, used: float) -> float:
