@@ -18,7 +18,7 @@ from sturdis.jobs.follow import Follower
 from sturdis.redis import events, queues
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
-from sturdis.replies import strings
+from sturdis.replies import array, strings
 from sturdis.watch.tally import Tally
 
 if TYPE_CHECKING:
@@ -140,9 +140,7 @@ class Feed:
         )
         schedulers = []
         for member, values in zip(new, hashes, strict=True):
-            pairs = zip(
-                _SCHEDULER_FIELDS, values if isinstance(values, tuple) else (), strict=False
-            )
+            pairs = zip(_SCHEDULER_FIELDS, array(values), strict=False)
             stored = {name: value for name, value in pairs if isinstance(value, bytes)}
             schedulers.append(Scheduler.of(member, due_ms[member], stored, snapshot.release))
         tally.see_schedulers(self.now, due_ms, schedulers, is_all=len(words) < 2 * MAX_SCHEDULERS)
