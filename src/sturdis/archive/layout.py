@@ -408,17 +408,13 @@ def require_successor(name: str, head: SegmentHead, number: int, before: "ChainE
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    wrong = [
-        f"its {field} is {actual}, not {expected}"
-        for field, actual, expected in (
-            ("number", head.number, number),
-            ("offset", head.start, before.offset),
-            ("predecessor", head.previous, before.sha256),
-        )
-        if actual != expected
-    ]
-    if wrong:
-        raise damaged(name, wrong[0])
+    for field, actual, expected in (
+        ("number", head.number, number),
+        ("offset", head.start, before.offset),
+        ("predecessor", head.previous, before.sha256),
+    ):
+        if actual != expected:
+            raise damaged(name, f"its {field} is {actual}, not {expected}")
 
 
 class Unopened(Struct, frozen=True):
