@@ -6,12 +6,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from threading import Event
 
 from sturdis.errors import ArchiveError, ClusterError
 from sturdis.kubernetes import streams
 from sturdis.kubernetes.api import Cluster
-from sturdis.local import signals
+from sturdis.local import clock, signals
 from sturdis.manifests import DEPLOYMENT, POD, STATEFUL_SET, Manifest, Ref
 from sturdis.render import pod_scripts, task_pod
 from sturdis.render.task_pod import Archived
@@ -136,7 +135,7 @@ def _await_running(cluster: Cluster, ref: Ref) -> None:
                 condition["message"] for condition in conditions if condition.get("message")
             )
             raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f} s have passed"))
-        Event().wait(POLL_SECONDS)
+        clock.sleep(POLL_SECONDS)
     if pod is None:
         raise _not_started(cluster, ref, "it was deleted")
 

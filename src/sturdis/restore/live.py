@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Sequence
-from threading import Event
 
 from sturdis import replies, servers
 from sturdis.address import Address
@@ -10,7 +9,7 @@ from sturdis.aof import stamp
 from sturdis.aof.copying import CopyProgress
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
-from sturdis.local import signals
+from sturdis.local import clock, signals
 from sturdis.migrate import copying, functions
 from sturdis.migrate.copying import Dialect
 from sturdis.migrate.observed import FIELDS_EXPIRE
@@ -52,7 +51,7 @@ def require_unused(link: Link, address: Address) -> None:
         raise in_use(address, "it has functions", "an empty server")
     end = time.monotonic() + LINGER_SECONDS
     while other_clients and time.monotonic() < end:
-        Event().wait(0.1)
+        clock.sleep(0.1)
         other_clients = _other_clients(link, address)
     if other_clients:
         why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"

@@ -290,14 +290,10 @@ def _selection(
     number, known = snapshot.number, snapshot
     for stored in (*needed, *((following,) if following else ())):
         if stored.number > number:
-            raise _missing_segment(chain, number, known)
+            why = f"segment {number} of {chain.name} is missing"
+            raise AfterDamageError(why, known.time_ms).about(chain.name)
         number, known = stored.behind, stored.place
     return Selection(chain, snapshot, needed, reaches_end=following is None)
-
-
-def _missing_segment(chain: Chain, number: int, known: Place) -> ArchiveError:
-    why = f"segment {number} of {chain.name} is missing"
-    return AfterDamageError(why, known.time_ms).about(chain.name)
 
 
 class AfterDamageError(ArchiveError):

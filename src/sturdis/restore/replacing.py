@@ -11,7 +11,6 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from threading import Event
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +25,7 @@ from sturdis.archive.stream import damage
 from sturdis.commands import PLAIN
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.facts import Unseen
-from sturdis.local import signals
+from sturdis.local import clock, signals
 from sturdis.migrate import functions
 from sturdis.migrate.copying import Dialect
 from sturdis.reach.server import at_address
@@ -111,13 +110,9 @@ def replace_data(
         with _connected(address, store) as server:
             undo = server.empty(on_undo) if planned.empties_first else None
             with server.staging(planned):
-                server.stage(planned, scratch.link, dialect, _counting(tell, loaded.keys))
+                server.stage(planned, scratch.link, dialect, tell, loaded.keys)
                 before = server.swap_in(planned, scratch.link)
         return replace(replacement, undo=undo or before)
-
-
-def _counting(tell: Tell, total: int) -> Callable[[int], None]:
-    return lambda done: tell(CopyProgress("copying keys", done, total))
 
 
 @contextmanager
@@ -184,7 +179,7 @@ class _LiveServer:
             require(flushed, "FLUSHALL", self._address)
             on_undo(_position(info))
         while replies.number(_info(self.link, "memory"), "lazyfree_pending_objects"):
-            Event().wait(POLL_SECONDS)
+            clock.sleep(POLL_SECONDS)
         return _position(info)
 
     @contextmanager
@@ -203,7 +198,7 @@ class _LiveServer:
                 link.call_all(swap.unmarks(self._marked_by_us(link, planned.spares)))
 
     def stage(
-        self, planned: Swap, source: Link, dialect: Dialect | None, tell: Callable[[int], None]
+        self, planned: Swap, source: Link, dialect: Dialect | None, tell: Tell, total: int
     ) -> None:
         """Copy all keys into the spare databases."""
         pace = self._pacing()
@@ -213,7 +208,7 @@ class _LiveServer:
                 transfer.select(db, spare)
                 for keys in transfer.batches():
                     transfer.copy(keys)
-                    tell(log.count)
+                    tell(CopyProgress("copying keys", log.count, total))
                     next(pace)
 
     def swap_in(self, planned: Swap, source: Link) -> str | None:

@@ -77,7 +77,12 @@ def make(
             with loaded(files, download, program, *KEEPS_EXPIRED) as (fetched, scratch):
                 keys, manifest = sum(scratch.keys().values()), scratch.rewrite()
             if manifest is None or manifest.base is None:
-                raise _not_made(archived)
+                raise DataError(
+                    "data.not_proven",
+                    "no snapshot was made",
+                    why="the server did not rewrite its file",
+                    do=f"{sturdis()} archive snapshot --server PATH STORE, with {archived}",
+                )
             content = chunks(files.parts / os.fsdecode(manifest.base.name))
             origin = Origin(archived, keys, fetched.record.address)
             size = _store(store, selection.chain, last, origin, content)
@@ -151,12 +156,3 @@ def _snapshot_release(program: Server, wanted: str) -> str:
             do=f"{sturdis()} archive snapshot --server PATH STORE, with that release",
         )
     return wanted
-
-
-def _not_made(server: str) -> DataError:
-    return DataError(
-        "data.not_proven",
-        "no snapshot was made",
-        why="the server did not rewrite its file",
-        do=f"{sturdis()} archive snapshot --server PATH STORE, with {server}",
-    )
