@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, Self, cast
+from typing import BinaryIO, cast
 
 import msgspec
 
@@ -199,7 +199,7 @@ class FolderContents:
         return self.verdicts[base.name].format if base and base.name in self.verdicts else None
 
 
-class RepairFolder:
+class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
     """A data folder that no server uses.
 
     Args:
@@ -217,9 +217,6 @@ class RepairFolder:
         self._file_stats: dict[Path, tuple[int, int]] = {}
         """The size in bytes and mtime in ns of each file, when it was inspected."""
         self._locks: list[int] = []
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_error: object) -> None:
         for mapped in self._mapped:
@@ -328,7 +325,7 @@ class RepairFolder:
         if os.path.lexists(self.keep):
             raise copies.copy_place_taken(self.keep)
         for path in (self.path, self.parts):
-            if not os.access(path, os.W_OK | os.X_OK) or _is_read_only(path):
+            if not os.access(path, os.W_OK | os.X_OK) or os.statvfs(path).f_flag & os.ST_RDONLY:
                 raise folder_read_only(path)
 
     def is_unsettled(self) -> bool:
@@ -473,10 +470,6 @@ class RepairFolder:
         local_files.write_durably(temporary, msgspec.json.encode(marker))
         temporary.rename(self.path / MARKER)
         local_files.sync_folder(self.path)
-
-
-def _is_read_only(path: Path) -> bool:
-    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
 def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:

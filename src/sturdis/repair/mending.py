@@ -259,10 +259,10 @@ class _Mender:
             is_first = number == 0
             if not is_first:
                 self._after_loss = True
-            if is_first and not self._after_loss:
-                writer.pieces.keep(span.start, span.end)
-            else:
+            if self._after_loss:
                 writer.walk(span, 0 if is_first else None, find_repeats=self._deep)
+            else:
+                writer.pieces.keep(span.start, span.end)
             self.mending.lost.extend(
                 bytes(increment.text[gap.start : min(gap.end, gap.start + GAP_BYTES)])
                 for gap in file_regions.gaps
@@ -281,10 +281,6 @@ class _Mender:
             )
         )
 
-    def is_after_loss(self) -> bool:
-        """Return whether any earlier data is lost."""
-        return self._after_loss
-
     def is_in_lost_bytes(self, key: bytes) -> bool:
         """Return whether the lost bytes mention a key."""
         lost = self.mending.lost
@@ -297,10 +293,6 @@ class _Mender:
     def is_queue(self, base: bytes) -> bool:
         """Return whether a key prefix belongs to a real BullMQ or Bull queue."""
         return base in self._queues
-
-    def infer(self, keys: Sequence[bytes], following: int | None) -> int | None:
-        """Return the database of commands whose SELECT may be lost."""
-        return self.mending.databases.infer(keys, following)
 
 
 class _Writer:
@@ -348,12 +340,10 @@ class _Writer:
                     keys.append(command.words[1] if len(command.words) > 1 else b"")
             if following is not None or len(keys) > MOST_NOTES:
                 break
-        return self._mender.infer(keys, following) if keys else 0
+        return self._mender.mending.databases.infer(keys, following) if keys else 0
 
     def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
         """Yield the edits to a unit, as start, end and replacement."""
-        if not self._mender.is_after_loss():
-            return
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
             self._note(unit, 0, "its database is not known: SELECT was lost")
             yield unit.start, unit.end, _last_select(unit)

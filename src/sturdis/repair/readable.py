@@ -124,7 +124,8 @@ class Readable:
         for db, key_states in self.keys.items():
             for last in (Last.THERE, Last.GONE):
                 expected = [key for key, state in key_states.items() if state is last]
-                for batch in _batches(expected):
+                for at in range(0, len(expected), AT_ONCE):
+                    batch = expected[at : at + AT_ONCE]
                     present = existing(db, batch)
                     mismatched = present if last is Last.GONE else set(batch) - present
                     wrong.update((db, key) for key in mismatched if self._is_checkable(key))
@@ -154,11 +155,6 @@ class Readable:
 
 def _expires(words: Words) -> bool:
     return any(word.upper() in _EXPIRY for word in words[3:])
-
-
-def _batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    for at in range(0, len(keys), AT_ONCE):
-        yield keys[at : at + AT_ONCE]
 
 
 def _base_key_batches(
