@@ -97,7 +97,7 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
         (master,) = map(fields, masters)
         master = ask_master(link.call, master["name"]) or master
         peer_replies = link.call("SENTINEL", "SENTINELS", master["name"])
-    peers = map(_address, map(fields, peer_replies if isinstance(peer_replies, tuple) else ()))
+    peers = map(_address, map(fields, replies.array(peer_replies)))
     sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
     master_address = _address(master)
     address = replace(found.address, host=master_address.host, port=master_address.port)
@@ -140,11 +140,10 @@ def ask(
         with Link(client.admitted(address), reply_seconds=SENTINEL_SECONDS) as link:
             named = ask_master(link.call, master_name)
             agreement = replies.text(link.call("SENTINEL", "CKQUORUM", master_name))
-            listed = link.call("SENTINEL", "REPLICAS", master_name)
+            entries = replies.array(link.call("SENTINEL", "REPLICAS", master_name))
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
     master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
-    entries = listed if isinstance(listed, tuple) else ()
     # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
     replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
     down_after = replies.number(named, "down-after-milliseconds")
