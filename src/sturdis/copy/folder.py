@@ -194,7 +194,12 @@ class CopyFolder:
         names = {item.name for item in self._path.iterdir()} if self._path.is_dir() else {"a file"}
         user_files = {name for name in names if not data_folder.is_of_the_system(name)}
         if user_files - {UNFINISHED}:
-            raise self._not_empty()
+            raise DataError(
+                "data.not_empty",
+                f"{self._path} exists and is no empty folder",
+                why="a copy is never mixed with other files",
+                do=f"{self._again}, with a folder that is empty or not there",
+            )
 
     def _acquire(self, lock: int) -> None:
         try:
@@ -206,14 +211,6 @@ class CopyFolder:
                 why=f"another process holds {self.work}",
                 do="wait for it, or copy to another folder",
             ) from error
-
-    def _not_empty(self) -> DataError:
-        return DataError(
-            "data.not_empty",
-            f"{self._path} exists and is no empty folder",
-            why="a copy is never mixed with other files",
-            do=f"{self._again}, with a folder that is empty or not there",
-        )
 
     def _foreign_owner(self) -> DataError:
         return DataError(

@@ -204,9 +204,8 @@ class CopySource:
             )
             if refused:
                 raise self._rewrite_failed(refused)
-            status = self._info(link, "persistence").get("aof_last_bgrewrite_status")
-            if status != "ok":
-                raise self._rewrite_failed(f"aof_last_bgrewrite_status is {status}; see its log")
+            if failure := redis_rewrite.failure(self._info(link, "persistence")):
+                raise self._rewrite_failed(f"{failure}; see its log")
 
     def _release(self, info: dict[str, str]) -> Release:
         product, version = servers.told(info)
