@@ -64,8 +64,7 @@ Anew = FullResync
 
 def count_keys(info: Mapping[str, str]) -> int:
     """Return the keys of all databases in INFO."""
-    sizes = (value for name, value in info.items() if name.startswith("db"))
-    return sum(replies.number(replies.parts(value), "keys") for value in sizes)
+    return replies.key_count(info) or 0
 
 
 def stream_db(rdb_head: bytes) -> int:

@@ -8,7 +8,7 @@ jobs. The index holds traces: summaries of the writes that delete, pause or resu
 """
 
 import sqlite3
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 
 from msgspec import Struct
@@ -24,7 +24,7 @@ from sturdis.archive.stream.loss.deletions import Deletion, Detector, Trace
 from sturdis.archive.stream.loss.replay import Replay, snapshot_before
 from sturdis.archive.stream.loss.state_keys import StateKeys
 from sturdis.archive.stream.parsing import has_flush, units
-from sturdis.errors import ArchiveError, suppress_codes
+from sturdis.errors import suppress_codes
 
 ANY_PREFIX = b""
 
@@ -72,15 +72,10 @@ def load(store: Store, name: str) -> Part | None:
     Raises:
         ArchiveError: `archive.store`; `archive.key`.
     """
-    try:
+    with suppress(ValueError), suppress_codes("archive.damaged"):
         part = formats.decode(b"".join(segments.decompress(name, store.read(name))), Part)
-    except ValueError:
-        return None
-    except ArchiveError as error:
-        if error.code != "archive.damaged":
-            raise
-        return None
-    return part if part.format == formats.FIRST else None
+        return part if part.format == formats.FIRST else None
+    return None
 
 
 def names(store: Store) -> dict[str, list[str]]:
@@ -234,7 +229,7 @@ class Counter:
             self._states = Replay(self._store, self._chain, offset, StateKeys(), self._checkpoint)
         before, db = self._states.advance(offset), deletion.db or 0
         sizes = [before.jobs(db, deletion.base + b":" + state) for state in deletion.states]
-        return _total(sizes)
+        return None if None in sizes else sum(filter(None, sizes))
 
     def _in_databases(self, offset: int, deletion: Deletion) -> int:
         if self._census is None:
@@ -245,7 +240,3 @@ class Counter:
             for queue in before.queues()
             if deletion.db in (None, queue.db or 0) and (queue.db or 0) not in before.staging
         )
-
-
-def _total(sizes: Sequence[int | None]) -> int | None:
-    return None if None in sizes else sum(filter(None, sizes))

@@ -10,7 +10,7 @@ loss is open until its jobs are restored, or the user accepts it as intended.
 import re
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -90,16 +90,11 @@ def load(store: Store, sizes: Mapping[str, int]) -> Review:
     """
     if layout.REVIEW not in sizes:
         return Review()
-    try:
+    with suppress(ValueError), suppress_codes(*UNREADABLE):
         content = b"".join(segments.decompress(layout.REVIEW, store.read(layout.REVIEW)))
         formats.require_readable(layout.REVIEW, content, WITH_DELETIONS)
         return formats.decode(content, Review)
-    except ValueError:
-        return Review()
-    except ArchiveError as error:
-        if error.code not in UNREADABLE:
-            raise
-        return Review()
+    return Review()
 
 
 def save(store: Store, review: Review) -> None:
@@ -184,10 +179,8 @@ def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bo
         return False
     for queue in unaccepted:
         queue.counted = {job for job in queue.counted if job[1] in queue.by_timestamp}
-    loss.queues, loss.is_partly_accepted = (
-        unaccepted,
-        loss.is_partly_accepted or len(unaccepted) < len(missing),
-    )
+    loss.queues = unaccepted
+    loss.is_partly_accepted |= len(unaccepted) < len(missing)
     return True
 
 
@@ -368,12 +361,9 @@ class _Reader:
                 returns.see(unit)
 
     def _read_swap(self, unit: Unit) -> None:
-        try:
-            with _reading():
-                for lost in self._missing():
-                    self._census(unit.offset + 1).credit(lost)
-        except _UnreadableError:
-            pass  # the jobs are not known to be back
+        with suppress(_UnreadableError), _reading():  # then the jobs are not known to be back
+            for lost in self._missing():
+                self._census(unit.offset + 1).credit(lost)
 
     def _read_flush(self, unit: Unit) -> None:
         flushed = {(name, db) for db, name, _words in unit.writes if name in _FLUSHES}

@@ -17,7 +17,7 @@ from sturdis.archive.notices import Position
 from sturdis.archive.stores.store import ExistsError, Store
 from sturdis.archive.stream import wire
 from sturdis.commands import PLAIN
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 
 
 class Successor(Struct, frozen=True):
@@ -42,13 +42,9 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     """
     if not chains or chains[-1].missing():
         return None
-    chain = chains[-1]
-    try:
+    chain, chain_end = chains[-1], None
+    with suppress_codes("archive.damaged"):  # a new chain follows, and this one stays
         chain_end = segments.end_of(store, chain)
-    except ArchiveError as error:
-        if error.code == "archive.damaged":  # a new chain follows, and this one stays
-            return None
-        raise
     if chain_end is None:
         return None
     last, link = chain_end
@@ -99,12 +95,9 @@ def _require_same(
 ) -> None:
     history = last.history if at is None else at.history
     is_promoted = any(server_history.startswith(history) for server_history in server.histories)
-    try:
+    before = "a server whose record is damaged"
+    with suppress_codes("archive.damaged"):
         before = segments.read_record(store, last, last.snapshots[-1]).address
-    except ArchiveError as error:
-        if error.code != "archive.damaged":
-            raise
-        before = "a server whose record is damaged"
     if not (is_promoted or before == server.address or server.claimed == last.name):
         raise _another_server(store, before, server.address)
     require_silent(store, stop)
