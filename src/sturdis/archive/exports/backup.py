@@ -203,8 +203,7 @@ def describe_proof(proof: Proof) -> str:
 def content(record: Record) -> str:
     """Describe an export's size, such as "120 jobs in 3 queues"."""
     masters = f" on {record.masters} masters" if record.masters > 1 else ""
-    queues = f"{len(record.queues):,} queue{'s' * (len(record.queues) != 1)}"
-    return f"{record.jobs:,} jobs in {queues}{masters}"
+    return f"{record.jobs:,} jobs in {units.counted(len(record.queues), 'queue')}{masters}"
 
 
 def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[str]:

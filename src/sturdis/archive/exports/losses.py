@@ -13,7 +13,7 @@ from sturdis.archive.stores.store import Store
 from sturdis.bullmq.changes import ended
 from sturdis.bullmq.queues import FINISHED, Queue
 from sturdis.bullmq.text import to_bytes
-from sturdis.errors import ArchiveError
+from sturdis.errors import suppress_codes
 from sturdis.jobs import history
 from sturdis.jobs.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
 from sturdis.redis import events, queues
@@ -65,7 +65,7 @@ def _restored_queues(
     checkpoint: Callable[[], None],
 ) -> list[Queue]:
     """Return the queues among `states` that have all their jobs of a loss again."""
-    try:
+    with suppress_codes("archive.damaged"):  # `verify` reports damage
         record = storage.record_of(store, loss)
         exported = {state.name: state for state in record.queues}
         checks = {
@@ -80,11 +80,8 @@ def _restored_queues(
                     pending.discard(name)
             if not pending:
                 return []
-    except ArchiveError as error:
-        if error.code != "archive.damaged":  # `verify` reports damage
-            raise
-        return []
-    return [check.name for check in checks.values() if check.finish()]
+        return [check.name for check in checks.values() if check.finish()]
+    return []
 
 
 class _Check:

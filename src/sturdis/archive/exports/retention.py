@@ -5,7 +5,7 @@ quiet one is ordinary use: it can be restored, but raises no alarm and keeps not
 accepted once the user has declared it intended. A record is an export's metadata.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -123,16 +123,11 @@ def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, 
     first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
     if first is None:
         return ()
-    names = sorted(_before(listing, first, kept), key=lambda name: not name.endswith(RECORD))
+    earlier = (
+        name
+        for name in listing.sizes
+        if (time_ms := time_of(name)) is not None and time_ms < first and time_ms not in kept
+    )
+    names = sorted(earlier, key=lambda name: not name.endswith(RECORD))
     proofs = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
     return (*names, *(name for name in proofs[:-1] if name < layout.PROOFS + layout.compact(first)))
-
-
-def _before(listing: Listing, first_needed_ms: int, pinned_times: Sequence[int]) -> Iterator[str]:
-    for name in listing.sizes:
-        if (
-            (time_ms := time_of(name)) is not None
-            and time_ms < first_needed_ms
-            and time_ms not in pinned_times
-        ):
-            yield name

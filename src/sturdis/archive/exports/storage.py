@@ -31,7 +31,7 @@ from sturdis.archive.layout import EXPORTS_MARKER
 from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores import store as stores
 from sturdis.archive.stores.store import ExistsError, Store
-from sturdis.errors import ArchiveError, OutputError
+from sturdis.errors import ArchiveError, OutputError, suppress_codes
 from sturdis.jobs import export_format
 from sturdis.jobs.export_format import BadLineError, QueuePart
 
@@ -166,11 +166,8 @@ def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Rec
 def newest_first(store: Store, times: Iterable[int]) -> Iterator[Record]:
     """Yield the records of exports, without the damaged ones."""
     for time_ms in sorted(times, reverse=True):
-        try:
+        with suppress_codes("archive.damaged"):
             yield read_record(store, time_ms)
-        except ArchiveError as error:
-            if error.code != "archive.damaged":
-                raise
 
 
 def read(store: Store, record: Record) -> Iterator[bytes]:

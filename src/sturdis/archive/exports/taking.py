@@ -23,7 +23,7 @@ from sturdis.archive.stores import encryption, key_periods
 from sturdis.archive.stores.store import Store
 from sturdis.archive.stream.primary import lost_master
 from sturdis.bullmq.queues import Queue
-from sturdis.errors import ArchiveError, OutputError, TargetError
+from sturdis.errors import ArchiveError, OutputError, TargetError, suppress_codes
 from sturdis.facts import Unseen
 from sturdis.jobs import discovery, restore_file, scripts
 from sturdis.jobs.export_file import ExportFile
@@ -166,12 +166,9 @@ def _compare(
                 store, base, now, lines, paired, into=store, followed=followed, checkpoint=check
             )
 
-        try:
+        with suppress_codes(*key_periods.UNREADABLE):
             return accidents.since_intact_export(store, previous, compare)
-        except ArchiveError as error:
-            if error.code not in key_periods.UNREADABLE:
-                raise
-            return Findings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
+        return Findings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
 
 
 def _last_export(store: Store, known: Record | None) -> tuple[Listing, Record | None]:

@@ -268,7 +268,7 @@ class Recorder:
 
     def _fail(self, error: SturdisError | RefusedError) -> None:
         now = time.monotonic()
-        if isinstance(error, RefusedError) and _is_permanent(error):
+        if isinstance(error, RefusedError) and ErrorReply(str(error)).withheld:
             self.refusal = str(error)
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
@@ -523,10 +523,6 @@ class Recorder:
 def _last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
     replies = masters.ask({queue: [("GET", queue.key("id"))] for queue in names})
     return {queue: count(last_id) for queue, (last_id,) in replies.items()}
-
-
-def _is_permanent(error: RefusedError) -> bool:
-    return ErrorReply(str(error)).withheld
 
 
 def _is_replica(masters: Masters) -> bool:

@@ -9,6 +9,7 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 
 from msgspec import Struct
 
@@ -20,7 +21,7 @@ from sturdis.archive.stores import key_periods
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.changes import Change
 from sturdis.bullmq.queues import Queue
-from sturdis.errors import ArchiveError
+from sturdis.errors import suppress_codes
 from sturdis.jobs.releases import BULL
 from sturdis.local import clock
 
@@ -200,14 +201,9 @@ def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
 
 def _parse(name: str, download: Future[bytes]) -> Segment:
     time_ms = time_of(name) or 0
-    try:
+    with suppress(ValueError), suppress_codes(*key_periods.UNREADABLE):
         header_line, *block_lines = b"".join(decompress(name, (download.result(),))).splitlines()
         formats.require_readable(name, header_line, VERSION)
         blocks = [formats.decode(line, Block) for line in block_lines]
         return Segment(name, time_ms, formats.decode(header_line, Header), blocks)
-    except ValueError:
-        return Segment(name, time_ms, None)
-    except ArchiveError as error:
-        if error.code not in key_periods.UNREADABLE:
-            raise
-        return Segment(name, time_ms, None)
+    return Segment(name, time_ms, None)

@@ -28,7 +28,7 @@ from sturdis.archive.exports.records import DAMAGED, Progress, QueueState, Recor
 from sturdis.archive.stores.store import Store
 from sturdis.bullmq.events import order
 from sturdis.bullmq.queues import Queue
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.jobs.export_format import QueuePart
 from sturdis.jobs.spill import spill
 from sturdis.local import clock
@@ -61,11 +61,8 @@ def since_intact_export(
             store.create(object_name(newest.time_ms, DAMAGED), b"")
         earlier = [time_ms for time_ms in storage.listing(store).times if time_ms < newest.time_ms]
         for record in islice(storage.newest_first(store, earlier), MAX_DAMAGED):
-            try:
+            with suppress_codes("archive.damaged"):
                 return compare(record)
-            except ArchiveError as older_error:
-                if older_error.code != "archive.damaged":
-                    raise
         raise
 
 

@@ -133,9 +133,10 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> QueueS
     state = live.states(link, [queue]).get(queue)
     rows = book.select(
         account, "id, timestamp, is_displaced, serial", f"{condition} AND presence = ''"
-    )
+    ).fetchall()
     finished = 0
-    for page in _pages(rows.fetchall()):
+    for start in range(0, len(rows), AT_ONCE):
+        page = rows[start : start + AT_ONCE]
         keys = [queue.key(job) for job, *_rest in page]
         # Where no event is missing, an id still names the same job.
         if (
@@ -156,13 +157,6 @@ def see_server(book: Book, account: Account, link: Link, queue: Queue) -> QueueS
         _find_orphans(book, account, link, queue)
     _see_schedulers(account, link, queue)
     return state
-
-
-def _pages(
-    rows: list[tuple[bytes, bytes | None, int, int]],
-) -> Iterator[list[tuple[bytes, bytes | None, int, int]]]:
-    for start in range(0, len(rows), AT_ONCE):
-        yield rows[start : start + AT_ONCE]
 
 
 def _apply_new_events(book: Book, account: Account, link: Link, queue: Queue) -> None:
