@@ -34,7 +34,9 @@ def shown_on_a_terminal(*words: str, columns: int) -> str:
 def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
     with start_server(tmp_path) as server:
         url = f"redis://127.0.0.1:{server.port}"
-        looking, _, report = shown_on_a_terminal("doctor", url, columns=60).rpartition("\r\x1b[K")
+        looking, _, report = shown_on_a_terminal("doctor", "-v", url, columns=60).rpartition(
+            "\r\x1b[K"
+        )
     assert "looking" in looking
     lines = re.sub(r"\x1b\[[0-9;]*m", "", report).splitlines()
     assert "persistence.appendonly" in report
