@@ -18,7 +18,7 @@ INCIDENTS = {
     "hanging": ("jobs.overlong", "1 of 1 active jobs"),
     "long-lock": ("jobs.locked", "lockDuration"),
     "unchecked": ("jobs.stalled", "skipStalledCheck"),
-    "stalling": ("jobs.stalling", "3 failed with"),
+    "stalling": ("jobs.stalling", "3 failed for good"),
     "no-handler": ("jobs.aborted", "Missing process handler"),
     "only-producer": ("workers.none", "none asked for a job"),
     "moves-itself": ("jobs.moved", "moveToCompleted()"),

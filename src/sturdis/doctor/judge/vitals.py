@@ -1,6 +1,6 @@
 """Facts that need no rule: an engineer sees the cause in them, whether or not doctor does."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from statistics import median
 
@@ -18,17 +18,18 @@ RATE_FACTOR = 2
 """A scheduler is unusual if it runs this many times as often as planned, or as seldom."""
 
 
-def unusual(activity: ServerActivity) -> Iterator[tuple[str, str]]:
+def unusual(activity: ServerActivity, troubled: Collection[str] = ()) -> Iterator[tuple[str, str]]:
     """Yield the unusual facts of a server and of its queues, as in `Diagnoses.facts`."""
     yield from (("", fact) for fact in refusals.rising_counts(activity).values())
     for queue in activity.seen_queues:
-        yield from ((queue.name, fact) for fact, is_unusual in of_queue(queue) if is_unusual)
+        facts = of_queue(queue, has_finding=queue.name in troubled)
+        yield from ((queue.name, fact) for fact, is_unusual in facts if is_unusual)
 
 
-def of_queue(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
+def of_queue(queue: QueueSamples, *, has_finding: bool = False) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
-    if queue.stands_still:
+    if queue.stands_still and not has_finding:  # whose evidence would say it again
         waiting, busy = max(queue.after.waiting, queue.after.held), queue.standstill.busy
         running = "" if busy is None else f"; the newest active one has run for {lasting(busy)}"
         yield f"{counted(waiting, 'job')} waiting, none fetched{running}", True
