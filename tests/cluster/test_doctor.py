@@ -54,9 +54,10 @@ def filled(deployed: Deployed, count: int, size: int) -> None:
 def test_nothing_is_wrong_with_a_healthy_deployment(running):
     found = doctor(running)
     assert (found.ids, found.unseen) == (set(), ()), found.told
-    answer = running.sturdis("doctor")
-    assert answer.stdout.startswith(f"pod/{POD} in namespace {running.namespace} of ")
-    assert "passed, no problems" in answer.stdout or "persistence.fsync" in answer.stdout
+    answer = " ".join(running.sturdis("doctor").stdout.split())
+    assert answer.startswith("whether jobs run is unknown: this server has no queue")
+    assert f"pod/{POD} in namespace {running.namespace} of " in answer
+    assert "no problems" in answer or "persistence.fsync" in answer
 
 
 def test_manual_setting_is_reported_with_an_undo_command(changed):

@@ -357,11 +357,11 @@ def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> b
 def _wrong_persistence(
     spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence
 ) -> Iterator[ClusterError]:
-    wanted = {"dir": data_folder(container), **OURS}
+    ours = {"dir": data_folder(container), **OURS}
     for name, value in persistence.settings.items():
-        if value.rstrip("/") != wanted[name]:
+        if value.rstrip("/") != ours[name]:
             yield refused(
-                spec, f"its server runs with {name} {value}, not {wanted[name]}",
+                spec, f"its server runs with {name} {value}, not {ours[name]}",
                 "move its files to the root of its volume, under Redis' default names",
             )  # fmt: skip
     cli = functools.partial(_redis_cli, spec, facts, container)

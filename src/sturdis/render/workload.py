@@ -231,10 +231,14 @@ def has_start_script(manifest: Manifest) -> bool:
     return any(script in word for word in _command_words(manifest))
 
 
+def loads_twice(manifest: Manifest) -> bool:
+    """Return whether a pod or StatefulSet loads a torn file once before it serves."""
+    return any(plain.SOCKET in word for word in _command_words(manifest))
+
+
 def survives_torn_write(manifest: Manifest) -> bool:
     """Return whether the server of a pod or StatefulSet never leaves a transaction open."""
-    loads_twice = any(plain.SOCKET in word for word in _command_words(manifest))
-    return loads_twice or has_start_script(manifest)
+    return loads_twice(manifest) or has_start_script(manifest)
 
 
 def _command_words(manifest: Manifest) -> Iterator[str]:

@@ -84,7 +84,7 @@ def _advice_to_run(release: Release) -> str:
 
 
 def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
-    in_a_safe_pod = facts.cluster is not None and workload.survives_torn_write(facts.cluster.pod)
+    in_a_safe_pod = facts.cluster is not None and workload.loads_twice(facts.cluster.pod)
     return defect.guarded and (facts.guarded or in_a_safe_pod)
 
 
