@@ -93,7 +93,7 @@ def _recovery(
     if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
         why, do = _checks_are_off(queue, library)
         if oldest <= CHECK_SECONDS:  # their first check may have met a predecessor's mark
-            why = f"The workers are new, and may check for stalled jobs within {CHECK_SECONDS} s."
+            why = f"The workers are new, and may still recover them. Otherwise: {why}"
             do = f"wait a minute; if the jobs still have no lock, {do}"
         return Severity.SERIOUS, why, do
     worked = queue.history.last_work if queue.history else None
