@@ -158,7 +158,8 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
         if all(account.count("\n") < ACCOUNT_LINES for account in accounts):
             break
     lines = [findings.entry(gap) for gap in _gaps(result) if result.jobs_now == "unknown"]
-    risks = [diagnosis for diagnosis in result.found if diagnosis not in present]
+    explained = set(present)
+    risks = [diagnosis for diagnosis in result.found if diagnosis not in explained]
     if settings := {risk.id for risk in risks} & SETTINGS:
         verify = result.commands.sturdis("verify")
         lines.append(findings.entry(f"{counted(len(settings), 'setting')} can lose jobs: {verify}"))
@@ -173,6 +174,8 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     last = _summary(result, f"{result.counts}; --verbose shows all")
     used = "\n\n".join(("answer", *accounts, "\n".join((*lines, last)))).count("\n") + 1
     room = (INCIDENT_LINES if present or result.doubtful else HEALTHY_LINES) - used
+    if room < 0 and len(accounts) == 1:  # the counts by severity may have wrapped
+        last = _summary(result, f"{counted(len(result.found), 'problem')}; --verbose shows all")
     for printed in map(findings.entry, optional):
         if (height := printed.count("\n") + 1) <= room:
             lines.append(printed)
