@@ -200,8 +200,8 @@ def _kept(plan: "Plan") -> str:
 def _step_text(step: "Step") -> str:
     action = step.action.value
     label = f"{action:<11}"
-    shown = paint(label, COLOURS[action], sys.stderr) if action in COLOURS else label
-    lines = [f"  {shown}{step.ref}" + (f": {step.note}" if step.note else "")]
+    coloured = paint(label, COLOURS[action], sys.stderr) if action in COLOURS else label
+    lines = [f"  {coloured}{step.ref}" + (f": {step.note}" if step.note else "")]
     lines += [" " * 15 + line for change in step.changes for line in str(change).splitlines()]
     return "\n".join(lines)
 

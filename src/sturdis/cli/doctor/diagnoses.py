@@ -154,7 +154,7 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
     if result.coverage is None:  # the risks of a log or a folder are what was asked for
         present = present or [*result.found]
     for detail in DETAILS:
-        accounts, told = _accounts(result, present, detail)
+        accounts, covered = _accounts(result, present, detail)
         if all(account.count("\n") < ACCOUNT_LINES for account in accounts):
             break
     lines = [findings.entry(gap) for gap in _gaps(result) if result.jobs_now == "unknown"]
@@ -165,7 +165,7 @@ def _in_brief(result: Diagnoses) -> Iterator[str]:
         lines.append(findings.entry(f"{counted(len(settings), 'setting')} can lose jobs: {verify}"))
     others = _grouped(risk for risk in risks if risk.id not in SETTINGS)
     optional: list[Entry | str] = [_line(group[0].severity.value, group) for group in others]
-    optional += _facts(result, told)
+    optional += _facts(result, covered)
     optional += _gaps(result) if result.jobs_now != "unknown" else ()
     if result.coverage is None and not result.is_wrong_now:  # a folder's notes warn of a loss
         lines += map(findings.entry, _notes(result))
@@ -217,9 +217,9 @@ def _with_facts(entry: Entry, facts: Sequence[str]) -> Entry:
     return dataclasses.replace(entry, seen="\n".join((entry.seen, *facts)))
 
 
-def _facts(result: Diagnoses, told: Collection[str] = ()) -> Iterator[str]:
+def _facts(result: Diagnoses, covered: Collection[str] = ()) -> Iterator[str]:
     for place, fact in result.facts:
-        if place not in told:
+        if place not in covered:
             yield f"seen: {place}: {fact}" if place else f"seen: {fact}"
 
 
