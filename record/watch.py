@@ -1,9 +1,7 @@
 """`python -m record.watch TASK [NUMBER...]`: what `watch` tells of real BullMQ workloads.
 
-`incidents [ROUNDS]` provokes those of doctor's tests, a queue each, and cures them by the advice in
-the messages; queues whose finding rests on past jobs then get new ones. `departures` lets queues
-run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]` watches a healthy application
-with a round every SECONDS.
+`departures` lets queues run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]`
+watches a healthy application with a round every SECONDS.
 """
 
 # ruff: noqa: T201  it prints its findings
@@ -13,22 +11,17 @@ import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import SUPPORT
-from tests.support.examining import OF_THE_MACHINE, SETTINGS, type_commands
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
-from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST
 from tests.support.servers import start_server
 
 from sturdis.target import TargetRequest
-from sturdis.watch.notices import Notice
 from sturdis.watch.run import Settings, View, Watcher
-
-NEED_NEW_JOBS = ("failing", "stalling", "moves-itself", "fast-clock")
 
 DEPARTURES = {
     "one-name": ("jobs.name_failing", "job password-reset"),
@@ -37,15 +30,15 @@ DEPARTURES = {
     "one-of-two-schedulers": ("jobs.name_failing", "scheduler invoices"),
     "only-scheduler": ("jobs.name_failing", "scheduler invoices"),
     "scheduler-removed": ("schedulers.gone", "digest"),
-    "producer-stops": ("producer.stopped", "no job was added"),
-    "three-times-as-long": ("queue.backlog", "instead of"),
-    "tenant": ("queue.backlog", "jobs were added within"),
+    "producer-stops": None,
+    "three-times-as-long": ("queue.backlog", "waiting, the next for"),
+    "tenant": None,
     "crash-loop": ("workers.crashing", "in the middle of jobs"),
     "outage": ("jobs.failing", "failed for good"),
 }
-"""As `INCIDENTS`, for those that only a queue's own history shows."""
+"""By queue: the id of its alarm and words of its evidence; None if it must raise none."""
 
-WELL_SECONDS, BROKEN_SECONDS, MENDED_SECONDS = 70, 100, 130
+WELL_SECONDS, BROKEN_SECONDS, MENDED_SECONDS = 70, 110, 160
 
 EXPECTED = ("dead-letters:workers=none", "thumbnails:workers=on-demand")
 """All that `watch` is told about the healthy application."""
@@ -72,50 +65,6 @@ def watching(
             app.kill()
 
 
-def incidents(rounds: int = 12) -> bool:
-    """Print what was told of each incident, and in which round; return whether all is as due."""
-    told: dict[str, list[tuple[int, Notice]]] = defaultdict(list)
-    with watching(SUPPORT / "incidents.mjs") as (watcher, app):
-        for number in range(1, 4 + rounds):
-            for notice in watcher.round().told:
-                told[notice.finding.queue].append((number, notice))
-            for queue in INCIDENTS if number == 3 else ():  # noqa: PLR2004
-                own = [one for _at, one in told[queue] if one.finding.id == INCIDENTS[queue][0]]
-                cure(app, queue, own[0] if own else None, watcher.folder.path)
-        lasting = [one for one in watcher.view.findings if one not in watcher.view.unconfirmed]
-    in_time = once = ended = 0
-    for queue, (name, _words) in INCIDENTS.items():
-        own = [(at, one.kind) for at, one in told[queue] if one.finding.id == name]
-        begun = [at for at, kind in own if kind != "resolved"]
-        in_time += bool(begun) and begun[0] <= 3  # noqa: PLR2004
-        once += len(begun) == 1
-        ended += len(own) - len(begun) == 1
-    for queue, notices in sorted(told.items()):
-        print(
-            f"{queue:<16}",
-            *(f"{at}: {one.kind} {one.finding.id} {one.note};" for at, one in notices),
-        )
-    print("doctor still finds:", *(f"{one.id} of {one.queue};" for one in lasting))
-    print(f"of {len(INCIDENTS)}: {in_time} within three rounds, {once} once, {ended} resolved once")
-    return in_time == once == ended == len(INCIDENTS)
-
-
-def cure(app: subprocess.Popen[str], queue: str, notice: Notice | None, folder: Path) -> None:
-    """Mend the application, and type the commands of the message."""
-    advice = notice.finding.do if notice else ""
-    if notice and notice.finding.id in CHOICES:
-        advice = advice.splitlines()[0]
-    if queue in TYPED_FIRST:
-        type_commands(advice, folder)
-    print(queue, file=app.stdin, flush=True)
-    app.stdout.readline()
-    if queue not in TYPED_FIRST:
-        type_commands(advice, folder)
-    if queue in NEED_NEW_JOBS:
-        print("more", queue, file=app.stdin, flush=True)
-        app.stdout.readline()
-
-
 def watch_for(watcher: Watcher, seconds: float) -> list[View]:
     """Return the rounds of so many seconds, and print their notices."""
     stop, views, end = threading.Event(), [], time.monotonic() + seconds
@@ -134,7 +83,7 @@ def watch_for(watcher: Watcher, seconds: float) -> list[View]:
 
 
 def departures() -> bool:
-    """Return whether each departure is told once with its cause, and then its end."""
+    """Return whether each harm is told once with its cause, and then its end."""
     with watching(SUPPORT / "departures.mjs", every=5) as (watcher, app):
         early = [notice for view in watch_for(watcher, WELL_SECONDS) for notice in view.told]
         phases = []
@@ -145,15 +94,16 @@ def departures() -> bool:
             print(time.strftime("%X"), verb)
             phases.append([notice for view in watch_for(watcher, seconds) for notice in view.told])
     right = 0
-    for queue, (name, words) in DEPARTURES.items():
+    for queue, alarm in DEPARTURES.items():
+        name, words = alarm or ("", "")
         begun, ended = ([one for one in told if one.finding.queue == queue] for told in phases)
         kinds = [(notice.kind, notice.finding.id) for notice in (*begun, *ended)]
         is_once = kinds == [("problem", name), ("resolved", name)] and len(begun) == 1
-        if is_once and words in begun[0].finding.seen:
+        if is_once and words in begun[0].finding.seen if alarm else not kinds:
             right += 1
         else:
             print(f"wrong: {queue}: {kinds}")
-    print(f"of {len(DEPARTURES)}: {right} told once with their cause, and resolved once")
+    print(f"of {len(DEPARTURES)}: {right} are right")
     return right == len(DEPARTURES) and not early
 
 
@@ -170,5 +120,5 @@ def healthy(minutes: int = 60, every: int = 60) -> bool:
 
 
 if __name__ == "__main__":
-    task = {"incidents": incidents, "departures": departures, "healthy": healthy}[sys.argv[1]]
+    task = {"departures": departures, "healthy": healthy}[sys.argv[1]]
     sys.exit(0 if task(*map(int, sys.argv[2:])) else 1)

@@ -121,17 +121,18 @@ def test_the_page_of_doctor_has_no_private_text(url, home):
 def test_watch_neither_sends_nor_stores_private_text(url, home):
     with hook() as receiver:
         words = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)
+        words += ("--expect", "failing*:failures=none")
         printed = []
 
         def has_sent_both():
             printed.append(sturdis(*words).stdout)
             return all(
-                f'"{name}"' in "".join(receiver.bodies) for name in ("flows.stuck", "jobs.failing")
+                f'"{name}"' in "".join(receiver.bodies) for name in ("flows.stuck", "jobs.failed")
             )
 
         wait_until(has_sent_both, "the messages", seconds=SECONDS)
     notices = [notice for body in receiver.bodies for notice in json.loads(body)["notices"]]
-    assert {"flows.stuck", "jobs.failing"} <= {notice["id"] for notice in notices}
+    assert {"flows.stuck", "jobs.failed"} <= {notice["id"] for notice in notices}
     stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]
     assert not [text for text in (*printed, *receiver.bodies, *stored) if "PRIVATE" in text]
     assert [line for notice in notices for line in exposed(notice["do"])] == []

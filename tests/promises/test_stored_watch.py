@@ -16,6 +16,16 @@ from tests.promises.stored import having, missing
 from tests.support.servers import wait_until
 from tests.support.watching import hook, waiting
 
+WORKING_VALUES = {
+    "burst", "first", "first_untold_failure", "is_new", "lives", "rounds_with_arrivals",
+    "visible_since",
+}  # fmt: skip
+"""What rules of 0.3.0 that are gone kept from round to round. No count or baseline is among it."""
+
+
+def without_working_values(fields):
+    return {name: value for name, value in fields.items() if name not in WORKING_VALUES}
+
 
 def readdress(stored, url, webhook_url):
     """Put this test's server and webhook into the state, since the recorded ports may be taken."""
@@ -63,8 +73,10 @@ def test_the_history_of_watch_keeps_every_point_and_notice(stored):
 def test_a_silence_its_messages_and_the_counts_of_jobs_are_read(stored):
     """`watch` itself takes an unreadable file for none."""
     folder = stored.folder / "silenced"
-    for name, kind in (("state.json", State), ("activity.json", Stored)):
-        content = (folder / name).read_bytes()
-        stored.hold_fields(json.loads(content), formats.decode(content, kind), name)
+    state = (folder / "state.json").read_bytes()
+    stored.hold_fields(json.loads(state), formats.decode(state, State), "state.json")
+    activity = (folder / "activity.json").read_bytes()
+    counts = json.loads(activity, object_hook=without_working_values)
+    stored.hold_fields(counts, formats.decode(activity, Stored), "activity.json")
     until = json.loads((folder / "silence.json").read_text())["until"]
     stored.hold(missing(until, silence.requested(folder, until - 1), "silence"))

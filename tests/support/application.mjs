@@ -1,4 +1,4 @@
-// A small team's healthy application, with twelve queues and about 290 jobs a minute:
+// A small team's healthy application, with fifteen queues and about 400 jobs a minute:
 // `node application.mjs PORT`. It needs two expectations: dead-letters:workers=none and
 // thumbnails:workers=on-demand. Prints a line once everything runs.
 import { createRequire } from 'node:module';
@@ -89,6 +89,12 @@ const step = (queueName, children) => ({ name: 'step', queueName, opts: KEPT, ch
 work('orders', taking(200));
 work('order-parts', taking(2 * SECOND), { concurrency: 3 });
 atRandom(15 * SECOND, () => flows.add(step('orders', [1, 2, 3].map(() => step('order-parts')))));
+
+for (const tenant of ['acme', 'beta', 'coda']) {
+  const sync = open(`sync-${tenant}`);
+  work(`sync-${tenant}`, taking(300, 0.01), { concurrency: 2 });
+  atRandom(1.5 * SECOND, () => sync.add('sync', {}));
+}
 
 const cron = open('cron', {});
 work('cron', (job) => (job.name === 'clean' ? mails.clean(MINUTE, 1000, 'completed') : sleep(100)));

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import ssl
 import threading
 from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -13,7 +14,7 @@ from tests.support.servers import LOOPBACK
 
 
 class Hook(ThreadingHTTPServer):
-    """Records the requests that it accepts; `status` answers a POST, and `answer` a GET."""
+    """Records the requests that it accepts; `status` answers a POST, and `answer` is every body."""
 
     def __init__(self) -> None:
         super().__init__((LOOPBACK, 0), _Handler)
@@ -40,7 +41,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.bodies.append(body)
             self.server.logins.append(self.headers["Authorization"])
             self.server.headers.append(self.headers)
-        self._answer(self.server.status)
+        self._answer(self.server.status, self.server.answer)
 
     def do_GET(self) -> None:
         self.server.beats += 1
@@ -58,8 +59,10 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def hook() -> Iterator[Hook]:
+def hook(tls: ssl.SSLContext | None = None) -> Iterator[Hook]:
     with Hook() as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield server

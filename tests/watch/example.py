@@ -52,11 +52,17 @@ def fill(watcher: Watcher, address: str) -> None:
         target=TARGET,
         findings=findings,
         queues=queues,
-        counts={name: {"failed": failed} for name, failed in zip(QUEUES, (0, 47, 0), strict=True)},
+        counts={name: _counts(name, figures) for name, figures in queues.items()},
         memory=memory,
         activity=_activity(now),
         deployment=Deployment("shop", board="https://board.example"),
     )
+
+
+def _counts(queue: str, figures: Figures) -> dict[str, int]:
+    failed, delayed = (47, 12) if queue == "bull:mails" else (0, 0)
+    active = figures.workers
+    return {"waiting": figures.waiting, "active": active, "delayed": delayed, "failed": failed}
 
 
 def _activity(now: float) -> dict[str, QueueActivity]:

@@ -32,12 +32,12 @@ def ends(name, *rounds):
     return told
 
 
-def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, late=False, **recent):
+def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
     finding = replace(finding, job_names=recent.pop("names", ()))
     unlocked = frozenset(map(str, range(stalled)))
     sample = QueueSample(MAILS, counts={"failed": kept, "waiting": waiting}, unlocked=unlocked)
     master = ServerActivity(2.0, {}, {}, queues=[QueueSamples(sample, sample, history=History())])
-    activity = QueueActivity(recent=JobFigures(**recent), is_wait_normal=not late)
+    activity = QueueActivity(recent=JobFigures(**recent))
     diagnoses = Diagnoses("", [finding] * is_found, [], coverage=Coverage())
     return Round(at, at, diagnoses, [master], {str(MAILS): activity})
 
@@ -69,7 +69,7 @@ def test_jobs_that_were_retried_are_not_called_dropped():
 
 
 @pytest.mark.parametrize(
-    ("retried", "note"), [(10, ""), (6, "4 jobs failed and are not in the queue")]
+    ("retried", "note"), [(10, ""), (6, "At least 4 failed jobs are not in the queue")]
 )
 def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
     outage = [FOUND | {"failed": 10, "retried": retried}, FOUND]
@@ -81,7 +81,7 @@ def test_removed_failures_are_reported_as_dropped():
     outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
     (end,) = ends("jobs.failing", *outage, {"completed": 9}, {}).values()
     assert (end.ending, end.retry) == (DROPPED, "")
-    assert end.note.startswith("42 jobs failed and are not in the queue.")
+    assert end.note.startswith("At least 42 failed jobs are not in the queue.")
 
 
 @pytest.mark.parametrize(("completed", "ending"), [(5, "Resolved"), (2, DROPPED)])
@@ -89,11 +89,6 @@ def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
     stalled = FOUND | {"stalled": 5}
     (end,) = ends("jobs.stalled", stalled, stalled, {"completed": completed}, {}).values()
     assert end.ending == ending
-
-
-def test_a_backlog_ends_only_when_the_wait_is_normal():
-    level = {"waiting": 900, "late": True}
-    assert list(ends("queue.backlog", FOUND | level, FOUND | level, *[level] * 5, {}, {})) == [9]
 
 
 @pytest.mark.parametrize(("removed", "ending"), [(900, REMOVED), (3, "Resolved")])

@@ -1,5 +1,6 @@
 """Every job is counted, with real BullMQ and Bull, and across restarts of `watch`."""
 
+import json
 import subprocess
 import threading
 from contextlib import ExitStack
@@ -10,6 +11,7 @@ from sturdis.address import Address
 from sturdis.local import binaries
 from sturdis.redis.client import Link
 from sturdis.target import TargetRequest
+from sturdis.watch.counters import CALM_ROUNDS
 from sturdis.watch.run import Settings, Watcher
 from tests import tiers
 from tests.support import SUPPORT
@@ -30,8 +32,8 @@ def link(tmp_path):
         yield opened
 
 
-def watching(link, folder):
-    settings = Settings(every=1, state=folder / "state", ignore=tuple(OF_THE_MACHINE))
+def watching(link, folder, *ignore):
+    settings = Settings(every=1, state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore))
     return Watcher(TargetRequest(str(link.address)), None, settings)
 
 
@@ -133,14 +135,59 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
     ] * 5
 
 
-def test_failures_during_a_restart_are_reported_once(link, tmp_path):
+def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
         watcher.round()
-    run_jobs(link, "mails", 11, end="failed")
-    run_jobs(link, "mails", 3)
+    run_jobs(link, "mails", 60, end="failed")
+    run_jobs(link, "mails", 9)
     with watching(link, tmp_path) as watcher:
         notices = [notice for _round in range(3) for notice in watcher.round().told]
-    (notice,) = (notice for notice in notices if notice.finding.queue)
-    assert (notice.kind, notice.finding.what) == ("event", "jobs failed while watch was away")
-    assert "11 jobs failed for good" in notice.finding.seen
+    problem, end = (notice for notice in notices if notice.finding.queue)
+    assert "60 in a row failed for good, then 9 jobs completed" in problem.finding.seen
+    assert (problem.kind, end.ending) == ("problem", "Over, but jobs may be lost")
+
+
+@pytest.mark.parametrize(
+    ("failed", "ignore", "entries"),
+    [(2, (), 1), (0, (), 0), (2, ("watch.digest",), 0), (2, ("jobs.failed:mails",), 0)],
+)
+def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
+    link, tmp_path, failed, ignore, entries
+):
+    idle(link, "mails", 1)
+    run_jobs(link, "mails", failed, "reset", "failed")
+    run_jobs(link, "mails", 8)
+    with watching(link, tmp_path, *ignore) as watcher:
+        assert "digest" not in [notice.kind for notice in watcher.round().told]
+    file = tmp_path / "state/state.json"
+    state = json.loads(file.read_text())
+    state["digest"]["since"] -= 86_400
+    file.write_text(json.dumps(state))
+    with watching(link, tmp_path, *ignore) as watcher:
+        told = [notice for _round in range(2) for notice in watcher.round().told]
+    seen = [notice.finding.seen for notice in told if notice.kind == "digest"]
+    assert seen == ["bull:mails: 2 of 10 that finished (2 named reset)"] * entries
+
+
+@pytest.mark.slow
+def test_evictions_end_and_are_news_when_they_return(link, tmp_path):
+    def evict():
+        link.call("SET", "key", "value")
+        link.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", 1)
+        wait_until(lambda: link.call("DBSIZE") == 0, "the keys are evicted")
+        link.call("CONFIG", "SET", "maxmemory", "256mb")
+
+    def told(rounds):
+        notices = [notice for _round in range(rounds) for notice in watcher.round().told]
+        return [
+            notice.ending or notice.kind
+            for notice in notices
+            if notice.finding.id == "keys.evicted"
+        ]
+
+    with watching(link, tmp_path) as watcher:
+        evict()
+        assert told(CALM_ROUNDS + 2) == ["problem", "Over, but jobs may be lost"]
+        evict()
+        assert told(2) == ["problem"]

@@ -2,16 +2,18 @@
 
 import json
 import os
+import ssl
 
 import pytest
 from msgspec.structs import replace
 
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.report import Severity
-from sturdis.watch.delivery import Destination
+from sturdis.watch.delivery import MAX_POSTS, Destination
 from sturdis.watch.message import Message
 from sturdis.watch.notices import Notice
 from tests.support.running import error_code, sturdis
+from tests.support.tls_servers import Authority
 from tests.support.watching import hook
 
 
@@ -54,16 +56,17 @@ LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:Deprec
 
 @pytest.mark.slow
 @LOADS_APPRISE
-def test_a_chat_gets_one_post_with_the_commands_as_code():
-    risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(200)]
+def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
+    risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(20)]
     stuck = replace(STUCK, do="sturdis queues resume a_b    ends it")
     notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
     with hook() as mattermost:
         destination = Destination(f"mmost://{mattermost.place}/token", "URL")
         assert not destination.send(Message("server", notices))
-    (post,) = (json.loads(body)["text"] for body in mattermost.bodies)
-    assert len(post) < 1000
-    assert "Do: `sturdis queues resume a_b`\n" in post
+    posts = [json.loads(body)["text"] for body in mattermost.bodies]
+    assert len(posts) <= MAX_POSTS
+    assert "Do: `sturdis queues resume a_b`\n" in posts[0]
+    assert "risk 19\n" in "".join(posts)
 
 
 @LOADS_APPRISE
@@ -85,6 +88,46 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
     assert (headers["X-Priority"], headers["X-Click"]) == (priority, "https://watch.example/")
     assert posted["title"].startswith("[shop] ")
     assert "stuck" not in posted["message"]
+
+
+@LOADS_APPRISE
+def test_ntfy_gets_no_more_bytes_than_it_takes():
+    notices = [
+        Notice("problem", 2, replace(STUCK, id=f"id.{n}", seen="é" * 150)) for n in range(99)
+    ]
+    with hook() as ntfy:
+        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        assert not destination.send(Message("server", notices))
+    (text,) = (json.loads(body)["message"] for body in ntfy.bodies)
+    assert len(text.encode()) <= 4096
+    assert all(f"[id.{n}]" in text for n in range(99))
+
+
+@LOADS_APPRISE
+def test_slack_gets_a_text_for_its_notification():
+    with hook() as slack:
+        destination = Destination("slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ", "URL")
+        destination._service[0].webhook_url = slack.url  # noqa: SLF001  no URL can name its host
+        slack.answer = b"ok"
+        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)], "shop"))
+    (attachment,) = json.loads(slack.bodies[0])["attachments"]
+    assert attachment["fallback"] == "[shop] stuck"
+
+
+@LOADS_APPRISE
+@pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
+def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
+    do = f"sturdis restore /{'long' * 300} --name 'a*'    undoes it"
+    notice = Notice("event", 2, replace(STUCK, do=do), lost_jobs=1)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*Authority(tmp_path / "ca").certificate("teams", "127.0.0.1"))
+    with hook(tls) as teams:
+        destination = Destination(f"workflows://{teams.place}/flow/signature?verify=no", "URL")
+        assert not destination.send(Message("server", [notice]))
+    (card,) = (json.loads(body)["attachments"][0]["content"] for body in teams.bodies)
+    lines = card["body"][-1]["text"].split("\n\n")
+    assert not [line for line in lines if "\n" in line or "`" in line]
+    assert any(line.endswith(f"{'long' * 300} --name 'a\\*'") for line in lines)
 
 
 @pytest.mark.parametrize(("answer", "status"), [(b"OK", 0), (b"OK (not found)", 1)])

@@ -1,5 +1,7 @@
 """How a message reads."""
 
+from math import inf
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,8 +10,9 @@ from msgspec.structs import replace
 from sturdis.bullmq.queues import Queue
 from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.report import Severity
+from sturdis.watch import incidents
 from sturdis.watch.markup import markdown
-from sturdis.watch.message import PHONE_LENGTH, SHORTENED, Message, Priority
+from sturdis.watch.message import SHORTENED, Message, Priority
 from sturdis.watch.notices import Notice
 
 pytestmark = pytest.mark.pure
@@ -41,7 +44,7 @@ def test_message_starts_with_the_problem_and_ends_with_the_link():
 
 def test_title_is_the_worst_open_problem():
     ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK)
-    assert Message("s", ended).title == "[s] bull:mails: Resolved: stuck (and 1 more)"
+    assert Message("s", ended).title == "[s] bull:mails: Resolved: stuck"
     assert Message("s", ended).priority is Priority.LOW
     other = Notice("problem", 3, in_queue("other"))
     assert Message("s", [*ended, other]).title.startswith("[s] bull:other: stuck")
@@ -73,18 +76,48 @@ def test_a_thousand_queues_make_one_short_message():
     notices = [Notice("problem", 9, in_queue(f"q{n}")) for n in range(1000)]
     message = Message("server", [Notice("risk", 9, RISK), *notices])
     assert message.title.startswith("[server] bull:q0, bull:q1, bull:q2 and 997 more: stuck")
-    assert len(message.body) < 500
+    assert len(message.body) < 600
     assert len(message.values()["notices"]) == 1001
 
 
 @pytest.mark.slow
-@given(st.integers(1, 30), st.integers(100, 3000))
-def test_a_summary_fits_a_phone_and_the_service(count, limit):
-    notices = [Notice("problem", n, replace(WORDY, id=f"id.{n}")) for n in range(count)]
-    summary = Message("server", notices).summary(limit)
-    assert len(summary) <= min(limit, PHONE_LENGTH)
-    if any(f"[id.{n}]" not in summary for n in range(count)):
-        assert summary.endswith(SHORTENED)
+@given(st.integers(1, 12), st.integers(1, 4), st.one_of(st.just(inf), st.integers(100, 5000)))
+def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems, queues, limit):
+    findings = [
+        in_queue(
+            f"q{n}-{queue}", replace(WORDY, id=f"id.{n}", seen=f"fäct {n}-{queue}; {WORDY.seen}")
+        )
+        for n in range(problems)
+        for queue in range(queues)
+    ]
+    summary = Message("server", [Notice("problem", 9, finding) for finding in findings]).summary(
+        limit
+    )
+    assert len(summary.encode()) <= limit
+    has_facts = all(finding.seen.partition(";")[0] in summary for finding in findings)
+    has_headlines = all(f"[{finding.id}]" in summary for finding in findings)
+    assert has_facts or (limit < inf and "Do:" not in summary)
+    assert has_headlines or "fäct" not in summary
+    assert has_facts or summary.endswith(SHORTENED)
+
+
+def test_the_title_names_the_other_queues():
+    failing = in_queue("payments", replace(STUCK, id="jobs.failing"))
+    message = Message("s", [Notice("problem", 9, STUCK), Notice("problem", 9, failing)])
+    assert message.title == "[s] bull:mails: stuck (other news: bull:payments)"
+
+
+def test_a_digest_is_short_quiet_and_pages_nobody():
+    notices = [
+        Notice("digest", 9, in_queue(f"q{n}", replace(WORDY, id=f"id.{n // 49}")))
+        for n in range(50)
+    ]
+    message = Message("s", notices)
+    assert (message.title, message.priority) == ("[s] Daily digest", Priority.LOW)
+    *_first, likewise, other_kind = lines = message.summary().splitlines()
+    assert (len(lines), likewise.endswith("and 29 more")) == (12, True)
+    assert other_kind.startswith("bull:q49: ")
+    assert not any(map(incidents.of_notice, notices))
 
 
 def test_shortening_spares_commands_and_the_undo_of_a_loss():

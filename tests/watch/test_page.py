@@ -11,6 +11,7 @@ from queue import SimpleQueue
 from urllib.parse import urlencode, urlsplit
 
 import pytest
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from sturdis.archive.exports.run import Exported, Exporter, Lost
@@ -206,6 +207,38 @@ def test_password_protects_every_route_and_host_name(watcher, path):
 
 
 @pytest.mark.tier("embedded")
+def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
+    with Page(watcher, LOOPBACK, 0, "s3cret") as page:
+        assert get(page, "/healthz?queue=bull:mails", Host="example.com")[:2] == (200, "OK\n")
+        view = watcher.view
+        watcher.view = replace(view, at=view.at - HOUR)
+        stale = get(page, "/healthz")[:2]
+        watcher.view = view
+    assert stale == (503, "Service Unavailable\n")
+
+
+@pytest.mark.pure
+def test_the_page_counts_jobs_by_state_folds_healthy_queues_and_lists_the_unusual():
+    view = View(
+        "t",
+        60,
+        NOW,
+        findings=[problem("a")],
+        queues={"bull:a": IDLE, "bull:b": IDLE},
+        counts={"bull:b": {"waiting": 1, "active": 2, "delayed": 500}},
+        activity={"bull:b": QueueActivity(retrying=460)},
+        unusual=[replace(problem("b"), what="jobs no longer arrive")],
+    )
+    root = parsed(content.page(view, None, NOW, Choice()))
+    (folded,) = root.iterfind(".//div[@class='queue folded']")
+    assert (
+        texts(folded, ".//p")[0].replace("\xa0", " ")
+        == "1 waiting · 2 active · 500 delayed, 460 of them retrying"
+    )
+    assert "Unusual since the last digest: jobs no longer arrive" in texts(root, ".//summary")
+
+
+@pytest.mark.tier("embedded")
 def test_doctor_writes_the_page_as_one_file(server, tmp_path):
     done = sturdis("doctor", url_of(server), "--html", str(tmp_path / "ticket.html"))
     assert done.returncode == 1, done.stderr
@@ -255,7 +288,7 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
             size = ("--window-size=1180,1135", "--force-device-scale-factor=1.5")
             drawn = browser.draw(page.url, picture, tmp_path, *size)
     assert "example data" in drawn
-    assert drawn.count('<div class="queue">') == len(example.QUEUES)
+    assert drawn.count('<div class="queue') == len(example.QUEUES)
     assert "Content Security Policy" not in drawn
 
 
@@ -295,7 +328,7 @@ def test_troubled_queues_come_first_and_all_are_listed():
     view = View("target", 60, NOW, findings=[problem("q999")], queues=queues)
 
     def listed(choice):
-        return texts(parsed(content.page(view, None, NOW, choice)), ".//div[@class='queue']//h3")
+        return texts(parsed(content.page(view, None, NOW, choice)), ".//section/div/div/h3")
 
     pages = [listed(Choice(skip=skip)) for skip in range(0, 1000, CHARTED)]
     assert pages[0][:2] == ["bull:q999", "bull:q7"]

@@ -29,11 +29,10 @@ def told(pattern, step=60.0, *, has_store=False):
         info |= {} if port is None else {"slave0": f"ip=127.0.0.1,port={port},state=online"}
         diagnoses = Diagnoses("", [LOADING] * (sign == "!"), [NO_KEY] * (sign in "?!"))
         at, masters = step * number, [ServerActivity(2.0, info, info)]
-        missed = sight.compare(
+        memory, missed, seen = sight.compare(
             memory, Round(at, at, diagnoses, masters), PLAIN, has_store=has_store
         )
-        memory, seen = missed.sight, Round(at, at, diagnoses, masters, lapsed=missed.lapsed)
-        tracked, notices = advance(tracked, seen, missed.findings, 1e9)
+        tracked, notices = advance(tracked, seen, missed, 1e9)
         news.update((number, notice.ending or notice.finding.id) for notice in notices)
     return news
 

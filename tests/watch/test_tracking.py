@@ -10,7 +10,8 @@ from sturdis.bullmq.problems import Kind, Problem
 from sturdis.bullmq.queues import Queue
 from sturdis.commands import PLAIN
 from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.doctor.facts import KeyCheck, QueueSample, QueueSamples, ServerActivity
+from sturdis.doctor.facts import Client, KeyCheck, QueueSample, QueueSamples, ServerActivity
+from sturdis.doctor.history import Event, History
 from sturdis.doctor.judge.integrity import with_causes
 from sturdis.facts import Unseen
 from sturdis.report import Severity
@@ -152,3 +153,61 @@ def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects)
     queue = QueueSamples(QueueSample(MAILS), QueueSample(MAILS))
     problem = Problem(kind, MAILS, count, ("kpi",))
     assert with_causes(problem, queue, MASTER, PLAIN).subjects == subjects
+
+
+def ends(name, rounds):
+    """Return the first words of the ends of a finding, after two rounds with it."""
+    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "", since=30).about(MAILS)
+    worker = Client("127.0.0.1:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0)
+    tracked, found = {}, []
+    for number, words in enumerate(map(str.split, ("found", "found", *rounds)), 1):
+        counts = {"waiting": 5 * ("waiting" in words)}
+        sample = QueueSample(MAILS, counts=counts, is_paused="paused" in words)
+        history = History([Event(1, kind) for kind in ("active", "completed") if kind in words])
+        queue = QueueSamples(sample, sample, history=history)
+        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in words), queues=[queue])
+        now = [finding] * ("found" in words)
+        result = Diagnoses("", now, [], coverage=Coverage())
+        tracked, notices = advance(
+            tracked, Round(60.0 * number, 60.0 * number, result, [master]), now, 1e9
+        )
+        found += [one.ending for one in notices if one.kind == "resolved"]
+    return found
+
+
+RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
+
+
+@pytest.mark.parametrize(
+    ("name", "rounds", "told"),
+    [
+        ("workers.none", ["", ""], DOUBTFUL),
+        ("workers.none", ["waiting"] * 5, []),
+        ("workers.none", ["worker", "worker"], RESOLVED),
+        ("workers.none", ["active waiting", "waiting"], RESOLVED),
+        ("workers.idle", ["worker waiting"] * 5, []),
+        ("workers.prefix", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["active waiting"] * 5, []),
+        ("jobs.failing", ["completed", ""], RESOLVED),
+        ("queue.paused", ["", ""], RESOLVED),
+        ("schedulers.dead", ["", ""], RESOLVED),
+    ],
+)
+def test_resolution_requires_a_working_queue(name, rounds, told):
+    assert ends(name, rounds) == told
+
+
+def test_resolution_mentions_open_problem_with_the_same_id():
+    behind = Diagnosis("archive", Severity.SERIOUS, "the backup is not current", "", "", "")
+    lost = Diagnosis("archive", Severity.SERIOUS, "the server has lost data", "", "", "", now=True)
+    tracked, ends = {}, []
+    for at, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
+        diagnoses = Diagnoses("server", findings, [], coverage=Coverage())
+        seen = Round(at, at, diagnoses, [ServerActivity(2.0, {}, {})])
+        tracked, notices = advance(tracked, seen, findings, 1e9)
+        ends += [notice for notice in notices if notice.kind == "resolved"]
+    first, last = ends
+    assert first.ending == "Over, but another problem is open"
+    assert first.note == "Still open: the server has lost data."
+    assert "Still open" not in last.note

@@ -217,7 +217,10 @@ def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_t
         fields = ("failedReason", "no mailbox ann@example.com", "finishedOn", now)
         failed += [("HSET", f"bull:mails:{job}", *fields), ("ZADD", "bull:mails:failed", now, job)]
     server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait"), *failed])
+    reason = ("failedReason", "no mailbox ann@example.com")
+    server.call_all([(*event, *reason) for event in ended("failed", range(1, 21))])
     with watcher(server, tmp_path, error_texts=error_texts) as watching:
+        watching.round()
         assert "jobs.failing" in [one.id for one in watching.round().findings]
     kept = json.dumps(json.loads((tmp_path / "state/state.json").read_text()))
     assert ("ann@example.com" in kept) is error_texts
@@ -261,15 +264,26 @@ def test_ignores_failures_from_before_the_watch(server, tmp_path):
         assert news(watching, 4) == []
 
 
-def test_failures_followed_by_successes_are_reported_as_possibly_over(server, tmp_path):
-    server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait")])
-    with watcher(server, tmp_path) as watching:
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_the_end_counts_the_jobs_in_backoff_and_its_command_runs_them_all(server, tmp_path):
+    in_backoff = "{ attempts: 3, backoff: 3600000 }"
+    with (
+        application(Site(server, tmp_path / "store")) as app,
+        watcher(server, tmp_path, ["workers.*"], every=0.2) as watching,
+    ):
+        app(add(7, DELAYED) + add(460, in_backoff))
         news(watching)
-        fail_all(server)
-        later = f"{clock.now_ms() + 1}-*"
-        server.call_all([(*add[:2], later, *add[3:]) for add in ended("completed", range(21, 25))])
-        assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
-        assert "It may be over already. It last happened " in Message("", watching.view.told).body
+        app(finish(460, how="moveToFailed(Error('down'), 'token', false)"))
+        wait_until(lambda: news(watching) == [("problem", "jobs.retrying", "mails")], "the alarm")
+        assert "attempts > 0" in watching.view.told[0].finding.do
+        app(add(1) + finish(1))
+        assert news(watching, 2) == [("resolved", "jobs.retrying", "mails")]
+        (end,) = watching.view.told
+    assert end.note == "460 jobs are still waiting for another attempt."
+    type_line(end.retry.partition("    ")[0] + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 460
+    assert server.call("ZCARD", "bull:mails:delayed") == 7
 
 
 @pytest.mark.slow

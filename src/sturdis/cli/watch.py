@@ -121,8 +121,8 @@ def command(
 ) -> int:
     """Run doctor in a loop, and send a message when something breaks.
 
-    A finding is told once it has held for two rounds, and again when it is over. Restarts,
-    failovers, flushes and lost jobs are told at once. It only reads, and runs until it is stopped.
+    Harm to jobs is told when it begins, and again when it is over. What is merely unusual goes
+    into a daily digest, which --ignore watch.digest switches off. It only reads.
     """
     from sturdis.watch.run import Settings, Watcher
 

@@ -26,13 +26,11 @@ class Trait(Enum):
     EXPLAINS_FAILURES = auto()
     """The finding says why jobs fail, so the generic `jobs.failed` is not added."""
     FAILS_JOBS = auto()
-    """Jobs may already have failed before the round in which `watch` detects the finding."""
-    CRASH_SYMPTOM = auto()
-    """`watch` suppresses the finding while workers crash in a loop."""
-    CURED_BY_FETCH = auto()
-    """`watch` resolves the finding only once a worker has fetched a job."""
-    CURED_BY_COMPLETION = auto()
-    """`watch` resolves the finding only once a job has completed."""
+    """For `watch`, the finding is about the symptom that jobs fail."""
+    HOLDS_JOBS = auto()
+    """For `watch`, the finding is about the symptom that jobs wait."""
+    NO_FETCH = auto()
+    """No job is fetched. That is the same symptom, and only a fetched job shows its cure."""
     NEEDS_ALL_QUEUES = auto()
     """A server-wide finding that can only be ruled out by reading all queues."""
     NEEDS_ALL_KEYS = auto()
@@ -62,34 +60,28 @@ _OF_DOCTOR = {
     "clients.clock": Entry(),
     "clients.contract": Entry(Trait.SETTING),
     "clients.denied": Entry(),
-    "clients.hung": Entry(Trait.CURED_BY_FETCH),
+    "clients.hung": Entry(Trait.NO_FETCH),
     "clients.leak": Entry(),
     "clients.slow": Entry(Trait.RISK),
     "disk.slow": Entry(Trait.RISK),
     "disk.unsynced": Entry(Trait.RISK),
     "errors.rising": Entry(),
     "groups.idle": Entry(),
-    "jobs.aborted": Entry(
-        Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_COMPLETION
-    ),
-    "jobs.absent": Entry(Trait.CRASH_SYMPTOM),
+    "jobs.aborted": Entry(Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS),
+    "jobs.absent": Entry(),
     "jobs.expiring": Entry(Trait.RISK, Trait.SETTING),
-    "jobs.failed": Entry(Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM),
-    "jobs.failing": Entry(
-        Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_COMPLETION
-    ),
+    "jobs.failed": Entry(Trait.FAILS_JOBS),
+    "jobs.failing": Entry(Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS),
     "jobs.ignored": Entry(),
-    "jobs.locked": Entry(Trait.CRASH_SYMPTOM),
-    "jobs.looping": Entry(Trait.CURED_BY_COMPLETION),
-    "jobs.moved": Entry(Trait.CURED_BY_COMPLETION),
-    "jobs.overlong": Entry(Trait.BLAMES_WORKERS, Trait.CRASH_SYMPTOM),
+    "jobs.locked": Entry(Trait.HOLDS_JOBS),
+    "jobs.looping": Entry(Trait.FAILS_JOBS),
+    "jobs.moved": Entry(Trait.FAILS_JOBS),
+    "jobs.overlong": Entry(Trait.BLAMES_WORKERS, Trait.HOLDS_JOBS),
     "jobs.postponed": Entry(),
-    "jobs.retrying": Entry(Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_COMPLETION),
-    "jobs.stalled": Entry(Trait.BLAMES_WORKERS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_COMPLETION),
-    "jobs.stalling": Entry(
-        Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_COMPLETION
-    ),
-    "jobs.starved": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS),
+    "jobs.retrying": Entry(Trait.FAILS_JOBS),
+    "jobs.stalled": Entry(Trait.BLAMES_WORKERS, Trait.HOLDS_JOBS),
+    "jobs.stalling": Entry(Trait.EXPLAINS_FAILURES, Trait.FAILS_JOBS),
+    "jobs.starved": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.HOLDS_JOBS),
     "keys.evicted": Entry(Trait.LOST_JOBS),
     "keys.flushed": Entry(Trait.LOST_JOBS),
     "load.costly": Entry(),
@@ -121,10 +113,10 @@ _OF_DOCTOR = {
     "pod.waiting": Entry(),
     "probe.liveness": Entry(),
     "probe.startup": Entry(),
-    "queue.backlog": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.CRASH_SYMPTOM),
-    "queue.concurrency": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.CURED_BY_FETCH),
-    "queue.limited": Entry(Trait.ONLY_DELAYS, Trait.CURED_BY_FETCH),
-    "queue.paused": Entry(),
+    "queue.backlog": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.HOLDS_JOBS),
+    "queue.concurrency": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.NO_FETCH),
+    "queue.limited": Entry(Trait.ONLY_DELAYS, Trait.NO_FETCH),
+    "queue.paused": Entry(Trait.HOLDS_JOBS),
     "queues.abandoned": Entry(Trait.RISK, Trait.SETTING, Trait.NEEDS_ALL_QUEUES),
     "repeat.legacy": Entry(Trait.SETTING),
     "restore.undone": Entry(Trait.NEEDS_ALL_QUEUES),
@@ -132,18 +124,16 @@ _OF_DOCTOR = {
     "set.missing": Entry(),
     "set.scaled_down": Entry(),
     "volume.filling": Entry(Trait.RISK),
-    "workers.busy": Entry(
-        Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_FETCH
-    ),
-    "workers.clock": Entry(Trait.BLAMES_WORKERS, Trait.CURED_BY_FETCH),
-    "workers.idle": Entry(Trait.BLAMES_WORKERS, Trait.CRASH_SYMPTOM, Trait.CURED_BY_FETCH),
-    "workers.none": Entry(Trait.CRASH_SYMPTOM, Trait.CURED_BY_FETCH),
-    "workers.prefix": Entry(Trait.BLAMES_WORKERS, Trait.CURED_BY_FETCH),
-    "workers.refused": Entry(Trait.CURED_BY_FETCH),
-    "workers.release": Entry(Trait.BLAMES_WORKERS, Trait.CURED_BY_FETCH),
-    "workers.replica": Entry(Trait.BLAMES_WORKERS, Trait.CURED_BY_FETCH),
-    "workers.scheduler": Entry(Trait.BLAMES_WORKERS, Trait.CURED_BY_FETCH),
-    "workers.timeout": Entry(Trait.CRASH_SYMPTOM),
+    "workers.busy": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.NO_FETCH),
+    "workers.clock": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.idle": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.none": Entry(Trait.NO_FETCH),
+    "workers.prefix": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.refused": Entry(Trait.NO_FETCH),
+    "workers.release": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.replica": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.scheduler": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.timeout": Entry(),
     "writes.paused": Entry(Trait.STOPS_WRITES),
 }
 """The findings of the rules in `doctor/`."""
@@ -164,7 +154,7 @@ _OF_QUEUE_CHECK = {
     "keys.type": Entry(),
     "schedulers.dead": Entry(),
     "schedulers.duplicate": Entry(),
-    "schedulers.overdue": Entry(Trait.CRASH_SYMPTOM),
+    "schedulers.overdue": Entry(),
 }
 """The inconsistent keys that `queues check` finds too."""
 
@@ -216,7 +206,7 @@ _OF_VERIFY = {
 _OF_WATCH = {
     "archiver.lost": Entry(),
     "jobs.lost": Entry(),
-    "jobs.name_failing": Entry(Trait.FAILS_JOBS, Trait.CRASH_SYMPTOM),
+    "jobs.name_failing": Entry(Trait.FAILS_JOBS),
     "producer.stopped": Entry(),
     "replica.lost": Entry(),
     "schedulers.gone": Entry(),
@@ -224,6 +214,7 @@ _OF_WATCH = {
     "server.flushed": Entry(),
     "server.restarted": Entry(),
     "server.unreachable": Entry(),
+    "watch.digest": Entry(),
     "watch.heartbeat": Entry(),
     "watch.spec": Entry(),
     "workers.crashing": Entry(Trait.FAILS_JOBS),

@@ -52,6 +52,8 @@ class MetricsServer(ThreadingHTTPServer):
     """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
 
     daemon_threads = True
+    open_paths: tuple[str, ...] = ()
+    """The paths that are never refused."""
 
     def __init__(self, listener: socket.socket, read: Read) -> None:
         super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
@@ -93,7 +95,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _answer(self) -> bytes:
         """Send the status and headers, and return the body."""
         path, _, query = self.path.partition("?")
-        response = self.server.refusal(self.headers) or self.server.respond(path, query)
+        refusal = None if path in self.server.open_paths else self.server.refusal(self.headers)
+        response = refusal or self.server.respond(path, query)
         self.send_response(response.status)
         for name, value in {**PLAIN_HEADERS, **response.headers}.items():
             self.send_header(name, value)

@@ -1,8 +1,6 @@
 """Job statistics of a queue: in total, by job name and by scheduler.
 
 Times are Unix seconds by the server's clock, and durations are seconds.
-
-A round is one periodic run of `doctor` by `watch`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,13 +18,12 @@ class JobFigures(Struct, frozen=True):
     failed: int = 0
     """Jobs whose last attempt failed. A failed attempt that BullMQ retries does not count."""
     removed: int = 0
-    """Jobs that a client removed before they had finished."""
+    """Jobs that a client removed before they had finished. Only `recent` counts them."""
     wait: float | None = None
     """The average wait for a worker; None if no wait was measured."""
     duration: float | None = None
     """The average run time; None if no run was measured."""
     last_completed: float | None = None
-    last_failed: float | None = None
     is_failing: bool = False
     """Whether these jobs currently fail far more often than usual."""
     retried: int = 0
@@ -61,8 +58,13 @@ class QueueActivity(Struct, frozen=True):
     schedulers: Sequence[SchedulerFigures] = ()
     wait: float = 0.0
     """How long the next job has been waiting; 0 if none is."""
-    is_wait_normal: bool = True
     is_complete: bool = False
     """Whether every event since the round before was read; otherwise `recent` is too low."""
     settled: int = 0
     """An upper bound on how many of the previous round's unfinished jobs have ended since."""
+    failed_names: Mapping[str, int] = {}
+    """The jobs that have failed since the round before, by name."""
+    failed_lately: int = 0
+    """The failed jobs of the largest current incident or streak."""
+    retrying: int | None = None
+    """The delayed jobs that were seen to be put back after an attempt; None for Bull."""

@@ -1,11 +1,7 @@
-"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends."""
 
 import math
 from collections.abc import Collection
-from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -14,18 +10,18 @@ from sturdis.bullmq.queues import Queue
 from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import BACKLOG_JOBS
+from sturdis.doctor.facts import BACKLOG_JOBS, QueueSamples
 from sturdis.doctor.judge.advice import jobs_are, queue_task
+from sturdis.doctor.judge.outcomes import HOUR, promote_advice
 from sturdis.units import counted
 from sturdis.watch.activity import QueueActivity
+from sturdis.watch.notices import Notice
 from sturdis.watch.rounds import Round
 
 ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
 
 FAILED_LEFT, DROPPED = "Over, but failed jobs are left", "Over, but jobs may be lost"
-REMOVED = "Over, but jobs were removed"
-
-HOUR = 3600
+REMOVED, IN_BACKOFF = "Over, but jobs were removed", "Over, but jobs are still in backoff"
 
 MAX_NAME_FILTERS = 3
 """Maximum number of per-name retry commands. With more names, one covers the whole queue."""
@@ -48,15 +44,6 @@ class Toll(Struct, frozen=True):
     """The names of the affected jobs; empty if the problem was not limited to known names."""
 
 
-class Remains(NamedTuple):
-    """The summary of a problem's aftermath, for the notice that it has ended."""
-
-    outcome: str = ""
-    """The label to show instead of "Resolved"; empty if nothing is left to do."""
-    note: str = ""
-    retry: str = ""
-
-
 def name_filters(job_names: Collection[str]) -> list[tuple[str, ...]]:
     """Return one `--name` option per job name, or a single empty filter for none or too many."""
     if not 0 < len(job_names) <= MAX_NAME_FILTERS:
@@ -69,9 +56,11 @@ def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | N
     queue = round_.queues.get(finding.place)
     if queue is None:
         return toll
-    recent = round_.activity.get(finding.place, QueueActivity()).recent
-    kept = queue.after.counts.get("failed", 0)
+    activity, kept = round_.activity.get(finding.place, QueueActivity()), queue.failed_jobs
+    recent = activity.recent
     if toll is None:
+        if finding.id in ABOUT_FAILURES:  # it took some failures to find it
+            recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
         kept_before = max(0, kept - max(0, recent.failed - recent.retried))
         toll = Toll(kept_before, job_names=frozenset(finding.job_names))
         recent = replace(recent, completed=0)  # they completed before the problem was found
@@ -89,10 +78,11 @@ def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | N
     )
 
 
-def remains(toll: Toll, finding: Diagnosis, round_: Round, commands: Commands) -> Remains:
-    """Summarise the failed, dropped and waiting jobs that an ended problem leaves behind."""
+def with_remains(end: Notice, toll: Toll, round_: Round, commands: Commands) -> Notice:
+    """Add to the end of a problem the failed, dropped and unfinished jobs that it leaves behind."""
+    finding = end.finding
     queue = round_.queues.get(finding.place)
-    kept = queue.after.counts.get("failed", 0) if queue else 0
+    kept = queue.failed_jobs if queue else 0
     # With a removeOnFail limit the `failed` set stops growing, so the events count too.
     failed = max(toll.failed, toll.most_kept - toll.kept_before)
     sentences, outcome, retry = [], "", ""
@@ -101,11 +91,13 @@ def remains(toll: Toll, finding: Diagnosis, round_: Round, commands: Commands) -
         meanwhile = f", and at least {unretried:,} failed meanwhile" if 0 < unretried < kept else ""
         sentences.append(f"The queue has {counted(kept, 'failed job')}{meanwhile}.")
         hours = _hours_to_retry(toll, finding, round_)
-        retry = "\n".join(
-            _retry(commands, queue.queue, filters, hours)
-            for filters in name_filters(toll.job_names)
-        )
+        filters = name_filters(toll.job_names)
+        retry = "\n".join(_retry(commands, queue.queue, by_name, hours) for by_name in filters)
         outcome = FAILED_LEFT
+    if queue and (in_backoff := _in_backoff(finding, queue, round_)):
+        sentences.append(in_backoff)
+        retry = f"{retry}\n{promote_advice(queue, commands)}".lstrip()
+        outcome = outcome or IN_BACKOFF
     if dropped := _dropped(toll, failed, kept):
         sentences.append(dropped)
         outcome = DROPPED
@@ -115,7 +107,17 @@ def remains(toll: Toll, finding: Diagnosis, round_: Round, commands: Commands) -
             outcome = outcome or REMOVED
     if queue and queue.after.waiting >= BACKLOG_JOBS:
         sentences.append(f"{jobs_are(queue.after.waiting)} still waiting.")
-    return Remains(outcome, " ".join(sentences), retry)
+    note = " ".join(filter(None, (end.note, *sentences)))
+    return replace(end, note=note, outcome=end.outcome or outcome, retry=retry)
+
+
+def _in_backoff(finding: Diagnosis, queue: QueueSamples, round_: Round) -> str:
+    if finding.id not in ABOUT_FAILURES:
+        return ""
+    retrying = round_.activity.get(finding.place, QueueActivity()).retrying
+    if retrying is None and (delayed := queue.after.counts.get("delayed")):
+        return f"{jobs_are(delayed)} delayed, perhaps for another attempt."
+    return f"{jobs_are(retrying)} still waiting for another attempt." if retrying else ""
 
 
 def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: int) -> str:
@@ -138,8 +140,8 @@ def _hours_to_retry(toll: Toll, finding: Diagnosis, round_: Round) -> int:
 def _dropped(toll: Toll, failed: int, kept: int) -> str:
     if (gone := failed - max(toll.most_kept, toll.retried + kept)) > 0:
         return (
-            f"{counted(gone, 'job')} failed and {'is' if gone == 1 else 'are'} not in the queue. "
-            "Unless somebody retried them, they were dropped, as by removeOnFail."
+            f"At least {counted(gone, 'failed job')} {'is' if gone == 1 else 'are'} not in the "
+            "queue. Unless somebody retried them, they were dropped, as by removeOnFail."
         )
     if (unknown := toll.stalled - toll.completed - failed) > 0:
         return (

@@ -76,7 +76,8 @@ def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
         archive = replace(archive, accidents=[*accidents.values()][::-1])
         deleted = backup.deletions(int(1000 * (at - ACCIDENTS_SECONDS)), SEARCH_SECONDS)
         for event in deleted.events:
-            accidents.setdefault(event.position, _deleted(event, advice))
+            do = f"undo it, if that is not done:\n{_undo(event, advice)}"
+            accidents.setdefault(event.position, Accident(event.time_ms / 1000, str(event), do))
         newest_first = sorted(accidents.values(), key=lambda accident: -accident.at)
         return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
     except SturdisError as error:
@@ -85,11 +86,6 @@ def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
 
 def _lost(loss: Loss) -> Accident:
     return Accident(loss.time_ms / 1000, loss.description, loss.advice, loss.is_certain)
-
-
-def _deleted(event: deletions.Event, advice: Advice) -> Accident:
-    do = f"undo it, if that is not done:\n{_undo(event, advice)}"
-    return Accident(event.time_ms / 1000, str(event), do)
 
 
 def _undo(accident: deletions.Event, advice: Advice) -> str:
@@ -114,7 +110,7 @@ def with_undo(
     detected: Sequence[Event],
     advice: Advice,
     key_files: Sequence[str],
-    findings: Sequence[Diagnosis] = (),
+    findings: Sequence[Diagnosis],
 ) -> list[Diagnosis]:
     """Return the findings of events, each with the command that restores what it lost.
 
@@ -133,8 +129,7 @@ def with_undo(
     for event in detected:
         finding = event.finding
         if event.lost:
-            last_round = layout.shown_time(int(1000 * (finding.since or since)))
-            undo = [*_undo_lines(event, deleted.events, advice, deleted.range_end, last_round)]
+            undo = [*_undo_lines(event, deleted, advice, finding.since or since)]
             # after a restart, the replication backlog has nothing to catch up from
             if is_stopped and finding.id != events.RESTARTED:
                 undo.insert(0, START_ARCHIVER)
@@ -145,20 +140,14 @@ def with_undo(
     return result
 
 
-def _undo_lines(
-    event: Event,
-    accidents: Sequence[deletions.Event],
-    advice: Advice,
-    chain_end: str,
-    last_round: str,
-) -> Iterator[str]:
+def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) -> Iterator[str]:
     """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
-    candidates = [
-        deletion for deletion in accidents if any(_may_hit(deletion, queue) for queue in event.lost)
-    ]
+    candidates = [deletion for deletion in deleted.events if _may_hit(deletion, event.lost)]
+    last_round = layout.shown_time(int(1000 * since))
     whole_server = replace(advice, target=address.covering(advice.target))
     if event.finding.id == events.RESTARTED:
-        yield f"restore them:\n{_restore(whole_server, (), chain_end or last_round, '--only')}"
+        point = deleted.range_end or last_round
+        yield f"restore them:\n{_restore(whole_server, (), point, '--only')}"
     elif not candidates and event.finding.queue:
         # Not --only: the first deletion after that time may be a routine clean.
         yield f"restore them:\n{_restore(advice, event.lost, last_round)}"
@@ -169,15 +158,14 @@ def _undo_lines(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
     )
     for deletion in candidates[:MAX_UNDO_COMMANDS]:
-        jobs = (
-            f" of {counted(deletion.jobs, 'job')}" if deletion.jobs and deletion.is_counted else ""
-        )
+        has_count = deletion.jobs and deletion.is_counted
+        jobs = f" of {counted(deletion.jobs, 'job')}" if has_count else ""
         yield f"undo the {deletion.kind}{jobs}:\n{_undo(deletion, advice)}"
     if more := len(candidates[MAX_UNDO_COMMANDS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
         yield f"list {counted(more, 'more deletion')}:\n{listing}"
 
 
-def _may_hit(accident: deletions.Event, queue: Queue) -> bool:
-    is_same_db = None in (accident.db, queue.db) or accident.db == queue.db
-    return is_same_db and accident.base in (b"", queue.base_bytes)
+def _may_hit(accident: deletions.Event, queues: Sequence[Queue]) -> bool:
+    in_db = (queue for queue in queues if accident.db is None or queue.db in (None, accident.db))
+    return any(accident.base in (b"", queue.base_bytes) for queue in in_db)

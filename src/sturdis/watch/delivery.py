@@ -14,10 +14,10 @@ from sturdis import certificates
 from sturdis.address import LOOPBACK
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
-from sturdis.watch.markup import inert, markdown
+from sturdis.watch.markup import adaptive_card, inert, markdown
 from sturdis.watch.message import Message, Priority
 from sturdis.watch.notices import RESOLVED
-from sturdis.watch.services import common_service
+from sturdis.watch.services import add_previews, common_service
 
 if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
@@ -30,6 +30,9 @@ MAX_POSTS = 4
 
 RESERVED_CHARACTERS = 30
 """Characters of each post that are reserved for Apprise's additions and for escaping."""
+
+SINGLE_POSTS = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
+"""The bytes of a post, where Apprise assumes more than ntfy takes, or far less than Teams."""
 
 PRIORITIES = {
     "NotifyNtfy": ("low", "default", "high", "max"),
@@ -98,10 +101,12 @@ class Destination:
             plugin.click = message.link or None
         title = inert(message.title)
         posts = 1 if self.is_pager else MAX_POSTS
+        if kind in SINGLE_POSTS:
+            posts, plugin.body_maxlen = 1, SINGLE_POSTS[kind]
         room = posts * (plugin.body_maxlen - len(title) - RESERVED_CHARACTERS) - len(message.link)
-        body, body_format = message.summary(max(1, room)), "text"
+        body, body_format = message.summary(room), "text"
         if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) == ["markdown"]:
-            body = markdown(body)
+            body = adaptive_card(body) if kind == "NotifyWorkflows" else markdown(body)
             # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
             body_format = str(plugin.resolve_format("markdown").value)
         body = f"{inert(body)}\n{message.link}".rstrip()
@@ -125,6 +130,8 @@ def _apprise_service(url: str, name: str) -> "Apprise":
         raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
     # By default a long text is sent as it is, and Discord would refuse it in every round.
     service[0].overflow_mode = apprise.OverflowMode.SPLIT
+    if type(service[0]).__name__ == "NotifySlack":
+        add_previews(service[0])
     return service
 
 

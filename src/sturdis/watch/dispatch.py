@@ -1,7 +1,7 @@
 """Delivers each round's notices through a persistent outbox, and sends the heartbeat.
 
-A round is one periodic run of `doctor`. A notice reports an event, or that a finding has begun,
-persists or has ended. A silence is a period in which the user has suspended notifications.
+A notice reports an event, or that a finding has begun, persists or has ended. A silence is a period
+in which the user has suspended notifications.
 """
 
 import threading
@@ -17,7 +17,7 @@ from sturdis.report import Severity
 from sturdis.watch import incidents, silence
 from sturdis.watch.delivery import Destination, Webhook
 from sturdis.watch.message import Message
-from sturdis.watch.notices import Notice
+from sturdis.watch.notices import Notice, fingerprint
 from sturdis.watch.rounds import Round
 from sturdis.watch.state import State, StateFolder
 
@@ -29,8 +29,6 @@ SETTLING_ROUNDS = 5
 
 MAX_RESOLVES_PER_ROUND = 60
 """Keeps the requests that resolve incidents well within a pager's rate limit."""
-
-HEARTBEAT = "watch.heartbeat"
 
 
 class Deployment(Struct, frozen=True):
@@ -82,18 +80,15 @@ class Dispatcher:
 
     def findings(self) -> list[Diagnosis]:
         """Return a finding if the last heartbeat failed."""
-        if not (self._heartbeat and self._state.heartbeat_failure):
-            return []
-        return [
-            Diagnosis(
-                HEARTBEAT,
-                Severity.SERIOUS,
-                "the heartbeat of watch does not arrive",
-                self._state.heartbeat_failure,
-                "If watch stops, it may go unnoticed.",
-                f"compare its URL with that of the check; {sturdis()} watch --test    tries it",
-            )
-        ]
+        finding = Diagnosis(
+            "watch.heartbeat",
+            Severity.SERIOUS,
+            "the heartbeat of watch does not arrive",
+            self._state.heartbeat_failure,
+            "If watch stops, it may go unnoticed.",
+            f"compare its URL with that of the check; {sturdis()} watch --test    tries it",
+        )
+        return [finding] if self._heartbeat and finding.seen else []
 
     def enqueue(self, notices: Sequence[Notice], round_: Round) -> Sequence[Notice]:
         """Queue a round's notices and save the state. Return those that no silence holds back."""
@@ -128,7 +123,8 @@ class Dispatcher:
                 opened.setdefault(incident, self._key(incident))
 
     def _key(self, incident: str) -> str:
-        return incidents.key(self._state.target, self._deployment.name, incident)
+        """Return the pager's key of an incident: the same for every watcher of a server."""
+        return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
 
     def deliver(self) -> bool:
         """Send each destination its queued notices, and return whether all succeeded."""

@@ -1,7 +1,4 @@
-"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
@@ -11,9 +8,10 @@ from msgspec.structs import replace
 from sturdis import replies, servers
 from sturdis.bullmq.queues import Queue, unfinished
 from sturdis.commands import Commands
-from sturdis.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.doctor.facts import QueueSamples, ServerActivity
 from sturdis.doctor.history import History
+from sturdis.doctor.judge.outcomes import HOUR
 from sturdis.precautions import BEFORE_A_RESTART
 from sturdis.report import Severity
 from sturdis.units import lasting, listed
@@ -31,8 +29,6 @@ Both must be reached. After a restart, failover or flush, any loss is reported.
 
 FINAL_EVENTS = ("completed", "failed", "removed")
 """The BullMQ events that explain why a job is no longer unfinished."""
-
-HOUR = 3600
 
 NOTICED_SECONDS = 30
 """How long after a loss a backup by exports may notice it."""
@@ -94,8 +90,10 @@ class Event(Struct, frozen=True):
     """The advice that also holds if there is a backup."""
 
 
-def compare(before: Baseline, round_: Round, commands: Commands) -> tuple[Baseline, list[Event]]:
-    """Return the next baseline, and what has happened since the last one."""
+def compare(
+    before: Baseline, round_: Round, commands: Commands
+) -> tuple[Baseline, list[Event], set[str]]:
+    """Return the next baseline, the events since the last one, and the emptied queues."""
     nodes, causes = _compare_nodes(before.nodes, round_, commands)
     queues = {} if round_.has_all_queues else dict(before.queues)
     queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
@@ -111,13 +109,9 @@ def compare(before: Baseline, round_: Round, commands: Commands) -> tuple[Baseli
             if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
                 finding = _loss(mark, jobs, round_, commands)
                 events.append(Event(finding, [mark.queue], jobs, BEFORE_A_RESTART))
-    return Baseline(nodes, queues), [*events, *map(Event, round_.missed_failures)]
-
-
-def emptied(before: Baseline, round_: Round) -> set[str]:
-    """Return the queues that have lost all their unfinished jobs, however few."""
-    marks = before.queues.items()
-    return {name for name, mark in marks if 0 < mark.unfinished == _lost(mark, round_)}
+    emptied = {name for name, jobs in losses.items() if jobs == before.queues[name].unfinished}
+    emptied.update(str(queue) for event in events for queue in event.lost)
+    return Baseline(nodes, queues), events, emptied
 
 
 def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
@@ -263,10 +257,8 @@ def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands
 def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
     name = str(mark.queue)
     how = "no event says that they ended" if name in round_.queues else "so is the queue"
-    counts_calls = any(
-        field.startswith("cmdstat_") for master in round_.masters for field in master.after
-    )
-    flush = "" if counts_calls else "FLUSHALL, "
+    fields = (field for master in round_.masters for field in master.after)
+    flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
     return Diagnosis(
         LOST,
         Severity.CRITICAL,
@@ -300,13 +292,11 @@ def is_known(
         if event.finding.severity is Severity.CRITICAL and notice.at - event.at <= seconds
     ]
     new = [loss for loss in notice.finding.losses if loss.subject not in notified]
-    return bool(notice.kind == "problem" and new) and all(
-        any(_is_same(loss, event) for event in recent) for loss in new
-    )
-
-
-def _is_same(loss: BackedUpLoss, event: Notice) -> bool:
-    return event.finding.place in loss.places and loss.at <= event.at + NOTICED_SECONDS
+    for loss in new:
+        in_place = (event for event in recent if event.finding.place in loss.places)
+        if not any(loss.at <= event.at + NOTICED_SECONDS for event in in_place):
+            return False
+    return bool(notice.kind == "problem" and new)
 
 
 def worth_telling(
@@ -324,10 +314,5 @@ def worth_telling(
     ]
     if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
         return None
-    return Notice(
-        "event",
-        at,
-        event,
-        REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else "",
-        lost_jobs,
-    )
+    note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
+    return Notice("event", at, event, note, lost_jobs)

@@ -1,11 +1,7 @@
-"""Reads the events and schedulers of one master's queues into each queue's counters.
-
-A queue's counters are its tally. A round is one periodic run of `doctor` by `watch`.
-"""
+"""Reads the events and schedulers of one master's queues into each queue's tally."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from sturdis.bullmq import layout
@@ -74,8 +70,7 @@ class Feed:
 
     def close(self) -> None:
         """Close the feed's own connections."""
-        with ExitStack() as stack:
-            stack.push(self._channels)
+        with self._channels:
             self._disconnect()
 
     def follow(
@@ -134,10 +129,8 @@ class Feed:
             member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
         }
         new = [member for member in due_ms if to_text(member) not in tally.record.schedules]
-        hashes = ask(
-            link,
-            [("HMGET", queue.key(layout.SCHEDULED + member), *_SCHEDULER_FIELDS) for member in new],
-        )
+        keys = (queue.key(layout.SCHEDULED + member) for member in new)
+        hashes = ask(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
         schedulers = []
         for member, values in zip(new, hashes, strict=True):
             pairs = zip(_SCHEDULER_FIELDS, array(values), strict=False)

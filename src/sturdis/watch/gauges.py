@@ -1,7 +1,4 @@
-"""Extracts the values for metrics from a round, whose full samples are too large to keep.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Extracts the values for metrics from a round, whose full samples are too large to keep."""
 
 from collections.abc import Mapping, Sequence
 
@@ -37,28 +34,22 @@ def gauges_of(round_: Round) -> Gauges:
     for master in round_.masters:
         if isinstance(master.queues, Unseen):
             continue
-        childless = (
-            samples
-            for samples in master.queues
-            if samples.after.counts.get("waiting-children") == 0
-        )
-        parents |= {samples.queue: 0 for samples in childless}
-        schedulers |= {
-            samples.queue: 0 for samples in master.queues if _is_on_time(round_, samples)
-        }
+        for samples in master.queues:
+            if samples.after.counts.get("waiting-children") == 0:
+                parents[samples.queue] = 0
+            if _is_on_time(round_, samples):
+                schedulers[samples.queue] = 0
         if isinstance(check := master.check, KeyCheck):
             parents |= _cases(check, "flows.stuck")
             schedulers |= _cases(check, "schedulers.dead")
-    is_unseen = any(
-        "archive" in unseen.ids for unseen in (*diagnoses.unseen, *diagnoses.accepted_unseen)
-    )
+    unseen = {name for fact in (*diagnoses.unseen, *diagnoses.accepted_unseen) for name in fact.ids}
     info = round_.masters[0].after
     return Gauges(
         is_up=True,
         info=None if round_.masters[1:] or info.get("cluster_enabled") == "1" else info,
         stuck_parents=parents,
         dead_schedulers=schedulers,
-        has_archive_problem=True if "archive" in ids else None if is_unseen else False,
+        has_archive_problem=True if "archive" in ids else None if "archive" in unseen else False,
     )
 
 

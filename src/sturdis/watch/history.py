@@ -1,7 +1,4 @@
-"""Stores the last week's queue metrics and notices in a SQLite database of bounded size.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Stores the last week's queue metrics and notices in a SQLite database of bounded size."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
@@ -196,9 +193,8 @@ class History:
         with self._opened() as database:
             for span, step in STEPS.items():
                 start = int(at // step * step)
-                database.executemany(
-                    ADD_QUEUE, ((span, start, name, *figures) for name, figures in kept)
-                )
+                points = ((span, start, name, *figures) for name, figures in kept)
+                database.executemany(ADD_QUEUE, points)
                 if memory:
                     database.execute(ADD_MEMORY, (span, start, *memory))
                 database.execute("DELETE FROM queues WHERE span = ? AND at < ?", (span, at - span))

@@ -8,7 +8,7 @@ resolve those that have ended.
 from collections.abc import Iterable, Mapping
 
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
-from sturdis.watch.notices import Notice, digest, key_of, urgency
+from sturdis.watch.notices import Notice, fingerprint, key_of, urgency
 from sturdis.watch.rounds import UNREACHABLE
 from sturdis.watch.tracking import Tracked
 
@@ -34,10 +34,12 @@ def _incident(finding: Diagnosis, level: int) -> str:
 
 
 def of_notice(notice: Notice) -> str:
-    """Return the name of the incident that a notice triggers; empty for a resolution."""
+    """Return the name of the incident that a notice triggers; empty if it pages nobody."""
     if notice.kind in ("event", "test"):
         return f"{notice.kind} {key_of(notice.finding)} {notice.at}"
-    return "" if notice.kind == "resolved" else _incident(notice.finding, urgency(notice.finding))
+    if notice.kind in ("resolved", "digest"):
+        return ""
+    return _incident(notice.finding, urgency(notice.finding))
 
 
 def holding(findings: Iterable[Tracked]) -> set[str]:
@@ -57,12 +59,7 @@ def possible(queues: Iterable[str]) -> list[str]:
     return [RISKS, *(f"{place} {level}" for place in places for level in LEVELS)]
 
 
-def key(target: str, deployment: str, incident: str) -> str:
-    """Return the pager's key of an incident, which is the same for every watcher of a server."""
-    return digest(f"{target} {deployment} {incident}")
-
-
 def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:
     """Return the keys of incidents left open by an earlier release, which did not store them."""
     ids = {tracked.finding.id for tracked in findings if tracked.notified_urgency in LEVELS}
-    return {f"{_FORMER} {name}": digest(f"{target} {name} 0") for name in ids}
+    return {f"{_FORMER} {name}": fingerprint(f"{target} {name} 0") for name in ids}

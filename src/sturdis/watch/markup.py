@@ -14,11 +14,6 @@ _CODE_OR_WORD = re.compile(r"`[^`\n]+`|\S+")
 _STYLING = re.compile(r"[*~|\\<>`]|\b_|_\b|^#|\]\(")
 
 
-def has_command(advice: str) -> bool:
-    """Return whether advice contains a command."""
-    return any(command for _prose, command in split_commands(advice))
-
-
 def markdown(text: str) -> str:
     """Return text as Markdown, in which commands are code and names are not styled."""
     parts = []
@@ -30,6 +25,12 @@ def markdown(text: str) -> str:
         elif command:
             parts.append(f"`{command}`")
     return "".join(parts)
+
+
+def adaptive_card(text: str) -> str:
+    """Return text as the Markdown of Teams, which has no code style and joins adjacent lines."""
+    escaped = re.sub(r"[*~\\`]|\b_|_\b|^[#>-]", r"\\\g<0>", text, flags=re.MULTILINE)
+    return re.sub(r"\n+| {4}|$", "\n\n", escaped)
 
 
 def _literal(match: re.Match[str]) -> str:

@@ -1,24 +1,26 @@
 """Formats notices as one message: short for a phone, or in full for a log."""
 
+import json
 import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import IntEnum
 from functools import cached_property
+from math import inf
 from urllib.parse import urlencode
 
 from msgspec import Struct
 
 from sturdis import formats
-from sturdis.doctor.diagnosis import RANKS
-from sturdis.pasteable import commands_last
+from sturdis.doctor.diagnosis import RANKS, Diagnosis
+from sturdis.pasteable import commands_last, split_commands
 from sturdis.report import Severity
 from sturdis.units import lasting, listed, shortened, visible
-from sturdis.watch.markup import has_command, inert
+from sturdis.watch.markup import inert
 from sturdis.watch.notices import KINDS, Notice, shown_time
 
 PHONE_LENGTH = 700
-"""The target length of a short message. Commands that restore or retry jobs may exceed it."""
+"""The length beyond which a short message leaves out the advice for all but its first item."""
 
 PROSE_LENGTH, TITLE_LENGTH = 160, 200
 """Maximum characters of a line of prose in a short message, and of a title."""
@@ -26,8 +28,8 @@ PROSE_LENGTH, TITLE_LENGTH = 160, 200
 QUEUES_NAMED = 3
 """Maximum number of queues that a headline names."""
 
-UNDOS_SHOWN = 10
-"""Maximum number of queues whose restore or retry commands a message lists."""
+QUEUES_SHOWN = 10
+"""Maximum number of queues under one headline whose facts and commands a message has."""
 
 SHORTENED = "The output of watch has the rest."
 
@@ -42,7 +44,7 @@ class Priority(IntEnum):
 
 
 class _Detail(IntEnum):
-    NONE, HEADLINE, ADVICE, SHORT, FULL = range(5)
+    HEADLINE, FACT, ADVICE, SHORT, FULL = range(5)
 
 
 class Message(Struct, frozen=True, dict=True):
@@ -63,13 +65,13 @@ class Message(Struct, frozen=True, dict=True):
             # A group shows only its first queue's note, so the note is part of the key.
             note = notice.ending or notice.note.partition(".")[0]
             key = notice.at, notice.kind, notice.finding.id, notice.finding.what, note
-            groups.setdefault(key, []).append(notice)
-        latest = {_subject(notice): notice.at for notice in self.notices}
+            groups.setdefault(key[:2] if notice.kind == "digest" else key, []).append(notice)
+        latest = {notice.key: notice.at for notice in self.notices if notice.kind != "digest"}
 
         def rank(group: Group) -> tuple[float, ...]:
             first = group[0]
             kind, severity = KINDS.index(first.kind), RANKS.index(first.finding.severity)
-            is_outdated = all(notice.at < latest[_subject(notice)] for notice in group)
+            is_outdated = all(notice.at < latest.get(notice.key, 0) for notice in group)
             return is_outdated, max(kind, KINDS.index("reminder")), severity, kind, first.at
 
         return sorted(groups.values(), key=rank)
@@ -77,7 +79,7 @@ class Message(Struct, frozen=True, dict=True):
     @property
     def priority(self) -> Priority:
         """The highest priority among the latest notices of each finding."""
-        latest = {_subject(notice): notice for notice in self.notices}
+        latest = {(notice.key, notice.kind == "digest"): notice for notice in self.notices}
         return max(map(_priority, latest.values()))
 
     @property
@@ -92,8 +94,9 @@ class Message(Struct, frozen=True, dict=True):
     @property
     def title(self) -> str:
         """One line with the deployment, the queue, and the most urgent notice."""
-        others = len(self.groups) - 1
-        more = f" (and {others} more)" if others else ""
+        places = (group[0].finding.place or group[0].finding.id for group in self.groups)
+        _first, *others = dict.fromkeys(places)
+        more = f" (other news: {shortened(listed(others, 2), 80)})" if others else ""
         return shortened(self._first_line, TITLE_LENGTH - len(more)) + more
 
     @property
@@ -107,28 +110,32 @@ class Message(Struct, frozen=True, dict=True):
         text = self._text([_Detail.FULL] * len(self.groups))
         return "\n".join(filter(None, (self._first_line, text, self.link)))
 
-    def summary(self, limit: int | None = None) -> str:
+    def summary(self, limit: float = inf) -> str:
         """Return the short body of the message, without its title and link.
 
-        Args:
-            limit: A hard limit in characters, for which even commands are dropped.
+        Advice is dropped first, and the commands that bring jobs back last of it. Facts and
+        headlines are dropped only for `limit`, which is that of a service, in bytes.
         """
         details = [_Detail.SHORT] * len(self.groups)
-        lengths = [len(_paragraph(group, _Detail.SHORT)) + 2 for group in self.groups]
-        room = min(PHONE_LENGTH, limit or PHONE_LENGTH) - len(SHORTENED)
-        for detail in (_Detail.ADVICE, _Detail.HEADLINE, _Detail.NONE):
+        sizes = [_size(_paragraph(group, _Detail.SHORT) + "\n") for group in self.groups]
+        undos = {n for n, group in enumerate(self.groups) if any(map(_brings_jobs_back, group))}
+        room = limit - _size(SHORTENED)
+        steps: list[tuple[_Detail, float, set[int]]] = [
+            (_Detail.ADVICE, min(room, PHONE_LENGTH), set()),
+            (_Detail.FACT, min(room, PHONE_LENGTH), {0, *undos}),
+            (_Detail.FACT, room, undos),
+            (_Detail.FACT, room, set()),
+            (_Detail.HEADLINE, room, set()),
+        ]
+        for detail, most, spared in steps:
             for number in reversed(range(len(details))):
-                group = self.groups[number]
-                keeps_advice = number == 0 or any(map(_brings_jobs_back, group))
-                if sum(lengths) > room and (detail is _Detail.ADVICE or not keeps_advice):
-                    details[number] = detail
-                    lengths[number] = len(_paragraph(group, detail)) + 2 if detail else 0
-        text = self._text(details)
-        if min(details) > _Detail.HEADLINE and len(text) <= (limit or len(text)):
-            return text
-        # Drop whole lines only: a truncated command could do something else.
-        lines = [*text.split("\n"), SHORTENED]
-        while limit and lines[1:] and len("\n".join(lines)) > limit:
+                if sum(sizes) > most and number not in spared:
+                    details[number] = min(detail, details[number])
+                    sizes[number] = _size(_paragraph(self.groups[number], details[number]) + "\n")
+        lines = self._text(details).split("\n")
+        if min(details) < _Detail.ADVICE:
+            lines.append(SHORTENED)
+        while lines[1:] and _size("\n".join(lines)) > limit:  # only whole lines are dropped
             del lines[-2]
         return "\n".join(lines)
 
@@ -151,9 +158,9 @@ class Message(Struct, frozen=True, dict=True):
         }
 
 
-def _subject(notice: Notice) -> tuple[str, ...]:
-    finding = notice.finding
-    return finding.id, finding.place, finding.node, finding.kind, finding.what
+def _size(text: str) -> int:
+    """Return the bytes that a paragraph takes in JSON, which is the most that a service counts."""
+    return len(json.dumps(inert(visible(text))))
 
 
 def _priority(notice: Notice) -> Priority:
@@ -169,6 +176,8 @@ def _brings_jobs_back(notice: Notice) -> bool:
 
 def _headline(group: Group) -> str:
     first = group[0]
+    if first.kind == "digest":
+        return "Daily digest"
     label = first.ending or {"risk": "Standing risk", "test": "Test"}.get(first.kind)
     places = (notice.finding.place or notice.finding.node for notice in group)
     names = listed([shortened(place) for place in places if place], QUEUES_NAMED)
@@ -176,11 +185,25 @@ def _headline(group: Group) -> str:
 
 
 def _paragraph(group: Group, detail: _Detail) -> str:
-    if detail <= _Detail.HEADLINE:
-        return f"{_headline(group)} [{group[0].finding.id}]" if detail else ""
-    explain = _resolution_lines if group[0].kind == "resolved" else _problem_lines
-    lines = (_headline(group), _status(group, detail), *explain(group, detail))
+    if detail is _Detail.HEADLINE:
+        return f"{_headline(group)} [{group[0].finding.id}]"
+    if group[0].kind == "digest":
+        return "\n".join((_headline(group), *_digest_lines(group, detail)))
+    lines = (_headline(group), _status(group, detail), *_explanation(group, detail))
     return "\n".join(filter(None, lines))
+
+
+def _digest_lines(entries: Group, detail: _Detail) -> Iterator[str]:
+    by_id: dict[str, list[Diagnosis]] = {}
+    for notice in entries:
+        by_id.setdefault(notice.finding.id, []).append(notice.finding)
+    for name, findings in by_id.items():
+        shown = findings if detail is _Detail.FULL else findings[:QUEUES_SHOWN]
+        for finding in shown:
+            fact = _clipped(finding.seen.removeprefix(f"{finding.place}: "), "; ")
+            yield ": ".join(filter(None, (finding.place, finding.what, f"{fact} [{name}]")))
+        if others := [finding.place or finding.node for finding in findings[len(shown) :]]:
+            yield f"Likewise: {listed(others, QUEUES_SHOWN)}"
 
 
 def _status(group: Group, detail: _Detail) -> str:
@@ -205,45 +228,31 @@ def _status(group: Group, detail: _Detail) -> str:
     return f"{status} [{first.finding.id}]"
 
 
-def _resolution_lines(group: Group, detail: _Detail) -> Iterator[str]:
-    noted = [notice for notice in group if notice.note]
-    if not any(map(_brings_jobs_back, group)) and len({notice.note for notice in group}) == 1:
-        yield group[0].note
-        return
-    shown = noted[: UNDOS_SHOWN if detail is _Detail.FULL else QUEUES_NAMED]
+def _explanation(group: Group, detail: _Detail) -> Iterator[str]:
+    first, is_full = group[0], detail is _Detail.FULL
+    is_end = first.kind == "resolved"
+    shown = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
+    facts = []
     for notice in shown:
-        yield f"{notice.finding.place}: {notice.note}" if group[1:] else notice.note
-        yield f"Do: {commands_last(notice.retry)}" if notice.retry else ""
-    if others := len(noted) - len(shown):
-        yield f"With --json or --listen, watch shows the failed jobs of {others} more."
-
-
-def _problem_lines(group: Group, detail: _Detail) -> Iterator[str]:
-    first = group[0]
-    is_full = detail is _Detail.FULL
-    # Each queue of an event needs its own undo command. A problem's advice differs only in the
-    # queue's name, so one example is enough.
-    shown = [notice.finding for notice in group[: UNDOS_SHOWN if first.kind == "event" else 1]]
-    others = [notice.finding for notice in group[len(shown) :]]
-    which = ", for the first" + (f" {len(shown)}" if shown[1:] else "")
-    evidence = []
-    for finding in shown:
-        text = finding.seen if group[1:] else finding.seen.removeprefix(f"{finding.place}: ")
-        evidence.append(text if is_full else _clipped(text, "; "))
-    yield f"Seen{which if others else ''}: " + "\n".join(evidence)
-    if detail >= _Detail.SHORT:
+        place = f"{notice.finding.place}: "
+        fact = notice.note and place + notice.note if is_end else notice.finding.seen
+        fact = fact if group[1:] else fact.removeprefix(place)
+        facts.append(fact if is_full or is_end else _clipped(fact, "; "))
+    which = f", for the first {len(shown)}" if group[len(shown) :] else ""
+    yield ("" if is_end else f"Seen{which}: ") + "\n".join(filter(None, facts))
+    if detail >= _Detail.SHORT and not is_end:
         yield f"Why: {first.finding.why if is_full else _clipped(first.finding.why, '. ', '; ')}"
-    remedies = dict.fromkeys(finding.do for finding in shown)
-    is_partial = any(finding.do not in remedies for finding in others)
-    lines = [
-        line
-        for remedy in _without_repeats([*remedies])
-        for line in commands_last(remedy).split("\n")
-    ]
-    yield f"Do{which if is_partial else ''}: " + "\n".join(lines if is_full else map(_gist, lines))
-    if is_partial and first.kind == "event":
+    # Each queue needs its own command to get its jobs back. Other advice differs only in the
+    # queue's name, so one example is enough.
+    remedies = [*dict.fromkeys(notice.retry if is_end else notice.finding.do for notice in shown)]
+    if remedies[1:] and not (is_end or first.kind == "event"):
+        remedies, which = remedies[:1], ", for the first"
+    advice = "\n".join(map(commands_last, _without_repeats([*filter(None, remedies)])))
+    if advice and detail >= _Detail.ADVICE:
+        yield f"Do{which}: " + (advice if is_full else "\n".join(map(_gist, advice.split("\n"))))
+    if which and any(map(_brings_jobs_back, group[len(shown) :])):
         yield "With --json or --listen, watch shows the commands for the other queues."
-    yield first.note
+    yield "" if is_end else first.note
 
 
 def _without_repeats(remedies: Sequence[str]) -> Iterator[str]:
@@ -267,7 +276,7 @@ def _clipped(prose: str, *separators: str) -> str:
 
 def _gist(advice: str) -> str:
     """Shorten a long line of advice to its first sentence, unless it has a command or option."""
-    sentences = re.split(r"(?<=\.) (?=[A-Z])", advice)
-    if len(advice) <= PROSE_LENGTH or has_command(advice) or "--" in advice:
+    has_command = any(command for _prose, command in split_commands(advice))
+    if len(advice) <= PROSE_LENGTH or has_command or "--" in advice:
         return advice
-    return sentences[0]
+    return re.split(r"(?<=\.) (?=[A-Z])", advice)[0]

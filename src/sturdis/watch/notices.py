@@ -9,21 +9,30 @@ from msgspec import Struct
 
 from sturdis import former
 from sturdis.doctor.catalog import Trait, ids_with
-from sturdis.doctor.diagnosis import RANKS, Diagnosis
+from sturdis.doctor.diagnosis import RANKS, RISKS, Diagnosis
+from sturdis.report import Severity
 
-Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test"]
+Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
 
-KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "test")
+KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "test", "digest")
 """The kinds of notices, in the order in which a message lists them."""
 
 SETTINGS = ids_with(Trait.SETTING)
 
+WAITING, FAILING = "jobs wait", "jobs fail"
+
+_SYMPTOMS = {
+    **dict.fromkeys(ids_with(Trait.HOLDS_JOBS) | ids_with(Trait.NO_FETCH), WAITING),
+    **dict.fromkeys(ids_with(Trait.FAILS_JOBS), FAILING),
+}
+
 DELETED = "It ended when jobs of the queue were deleted or lost, so it may not be cured."
 NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."
-NOT_COMPLETED = "Doctor no longer finds it, but no job was seen to complete since."
+NOT_COMPLETED = "It is no longer found, but no job was seen to complete since."
 STILL_PAUSED = "No job is waiting any more, but the queue is still paused."
 SETTLED = "The jobs are back, or somebody has accepted their loss."
 LAPSED = "No cure was seen. It has lasted so long that it is now taken to be intended."
+STOPPED = "It has not happened again. What it has deleted is still gone, unless it was restored."
 
 RESOLVED = "Resolved"
 
@@ -31,13 +40,14 @@ DOUBTFUL_ENDS = {
     SETTLED: "Restored or given up",
     DELETED: "Ended by a loss of jobs",
     LAPSED: "No longer watched",
+    STOPPED: "Over, but jobs may be lost",
     **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), "Ended, perhaps without a cure"),
 }
 """The label to show instead of "Resolved" when a finding ends without a fix, by its note."""
 
 
 class Notice(Struct, frozen=True):
-    """An item to send: an event, or a finding that has begun, persists or has ended."""
+    """An item to send: an event, an entry of the digest, or the start or end of a finding."""
 
     kind: Kind
     at: float
@@ -53,6 +63,13 @@ class Notice(Struct, frozen=True):
     """The command that retries the failed jobs left by a resolved finding; may be empty."""
     is_escalation: bool = False
     """Whether the finding was sent before, and is now more urgent or affects more."""
+    incident: str = ""
+    """The key of the finding that opened its incident, whose explanation may have changed since."""
+
+    @property
+    def key(self) -> str:
+        """What identifies its finding across rounds and messages."""
+        return self.incident or key_of(self.finding)
 
     @property
     def ending(self) -> str:
@@ -87,7 +104,7 @@ class Notice(Struct, frozen=True):
             "why": finding.why,
             "do": finding.do,
             "note": self.note or None,
-            "key": digest(key_of(finding)),
+            "key": fingerprint(self.key),
             "outcome": self.ending or None,
             "retry": self.retry or None,
         }
@@ -100,6 +117,17 @@ def is_problem(finding: Diagnosis) -> bool:
     something that worked has broken.
     """
     return finding.is_wrong_now or finding.id not in SETTINGS
+
+
+def is_alarm(finding: Diagnosis) -> bool:
+    """Return False for a finding that harms nothing now or later, and so goes into the digest."""
+    is_minor = finding.severity is Severity.MINOR and not finding.is_wrong_now
+    return not is_minor or finding.id in SETTINGS | RISKS
+
+
+def symptom_of(finding: Diagnosis) -> str:
+    """Return `WAITING` or `FAILING` for a finding on the flow of a queue's jobs; else its id."""
+    return _SYMPTOMS.get(finding.id, finding.id) if finding.queue else finding.id
 
 
 def urgency(finding: Diagnosis) -> int:
@@ -117,7 +145,7 @@ def key_of(finding: Diagnosis) -> str:
     return "\n".join((finding.id, finding.place or finding.node, variant))
 
 
-def digest(text: str) -> str:
+def fingerprint(text: str) -> str:
     """Return a hash of a text, as 32 hexadecimal digits."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 

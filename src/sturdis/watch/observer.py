@@ -1,7 +1,4 @@
-"""Reads job events continuously, picks the queues to sample, and adds history-based findings.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Reads job events continuously, picks the queues to sample, and adds history-based findings."""
 
 import threading
 import time
@@ -18,9 +15,7 @@ from sturdis.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.commands import Commands
 from sturdis.doctor.catalog import Trait, ids_with
-from sturdis.doctor.diagnosis import Diagnosis, ranked
-from sturdis.doctor.facts import QueueSamples, ServerActivity
-from sturdis.doctor.judge.refusals import STOPS_WRITES
+from sturdis.doctor.facts import ServerActivity
 from sturdis.doctor.observe.routine import Focus, Glance
 from sturdis.facts import Unseen
 from sturdis.redis.client import Link, RefusedError
@@ -29,6 +24,7 @@ from sturdis.watch import reasons, rules
 from sturdis.watch.feed import Feed
 from sturdis.watch.rounds import Round
 from sturdis.watch.tally import Record, Tally, without_ids
+from sturdis.watch.tracking import Tracked
 
 POLLS_PER_ROUND = 4
 """How often quiet event streams are polled between two rounds."""
@@ -58,7 +54,7 @@ class Observer(AbstractContextManager["Observer"]):
     """Keeps the history of each queue of a target.
 
     Args:
-        path: The file that stores the history across restarts. A damaged one is replaced.
+        folder: Where `activity.json` keeps the history across restarts. A damaged one is replaced.
         every: Seconds between rounds.
         expectations: The user's expectations, from `--expect` and the spec.
         warn: Called if an expectation names no queue, or the file cannot be written.
@@ -70,23 +66,22 @@ class Observer(AbstractContextManager["Observer"]):
 
     def __init__(
         self,
-        path: Path,
+        folder: Path,
         every: float,
         expectations: Expectations,
         warn: Callable[[str], None],
         *,
         stays_connected: bool,
     ) -> None:
-        self._path, self._every, self._expectations, self._warn = path, every, expectations, warn
-        self._stays_connected = stays_connected
-        self._tallies = {name: Tally(record, every) for name, record in _load(path).items()}
-        self._has_begun = bool(self._tallies)
+        self._every, self._expectations, self._warn = every, expectations, warn
+        self._path, self._stays_connected = folder / "activity.json", stays_connected
+        self._tallies = {name: Tally(record, every) for name, record in _load(self._path).items()}
         self._feeds: dict[str, Feed] = {}
         self._feeds_of_round: dict[str, Feed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
         self._backoff: dict[Queue, reasons.Patience] = defaultdict(reasons.Patience)
-        self._open_findings: list[tuple[Diagnosis, bool]] = []
+        self._open: list[Tracked] = []
         self._round, self._last_survey, self._began = 0, -reasons.TURN_ROUNDS, 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # the masters of a Redis Cluster are sampled side by side
@@ -97,21 +92,15 @@ class Observer(AbstractContextManager["Observer"]):
         for feed in self._feeds.values():
             feed.close()
 
-    def begin_round(self, findings: Iterable[tuple[Diagnosis, bool]]) -> bool:
-        """Start a round, and return whether it must sample every queue.
-
-        `findings` are the open findings, each with whether it has been notified.
-        """
-        self._open_findings, self._feeds_of_round, self._began = [*findings], {}, time.time()
+    def begin_round(self, findings: Iterable[Tracked]) -> bool:
+        """Start a round, and return whether it must sample every queue."""
+        self._open = [entry for entry in findings if entry.is_open]
+        self._feeds_of_round, self._began = {}, time.time()
         self._round += 1
-        of_server = [
-            (finding, is_notified)
-            for finding, is_notified in self._open_findings
-            if not finding.queue
-        ]
         lacks_evidence = any(
-            finding.id in NEED_A_SURVEY and (finding.is_wrong_now or not is_notified)
-            for finding, is_notified in of_server
+            entry.finding.is_wrong_now or not entry.notified_urgency
+            for entry in self._open
+            if entry.finding.id in NEED_A_SURVEY and not entry.finding.queue
         )
         if lacks_evidence or self._round - self._last_survey >= reasons.TURN_ROUNDS:
             self._last_survey = self._round
@@ -136,27 +125,21 @@ class Observer(AbstractContextManager["Observer"]):
             return Focus({snapshot.queue for snapshot in glance.queues})
         previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
         self._infos[node] = glance.at, glance.info
-        with_findings = {
-            finding.place
-            for finding, _is_notified in self._open_findings
-            if finding.id not in NEED_NO_SAMPLES
-        }
+        findings = (entry.finding for entry in self._open)
+        with_findings = {finding.place for finding in findings if finding.id not in NEED_NO_SAMPLES}
         clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
         chosen = {
             snapshot.queue
             for snapshot in glance.queues
             if self._needs_sampling(snapshot, feed, clients) or str(snapshot.queue) in with_findings
         }
-        return Focus(
-            chosen,
-            "" in with_findings
-            or reasons.is_strained(previous_info, glance.info, glance.at - previous_at),
-        )
+        is_strained = reasons.is_strained(previous_info, glance.info, glance.at - previous_at)
+        return Focus(chosen, "" in with_findings or is_strained)
 
     def _read(self, link: Link, feed: Feed, glance: Glance) -> None:
         def tally_of(queue: Queue, first_event: float | None) -> Tally:
             if str(queue) not in self._tallies:
-                record = Record.begin(first_event or feed.now, feed.now, is_new=self._has_begun)
+                record = Record.begin(first_event or feed.now, feed.now)
                 self._tallies[str(queue)] = Tally(record, self._every)
             tally = self._tallies[str(queue)]
             tally.begin_round(self._began + feed.clock_offset)
@@ -203,46 +186,20 @@ class Observer(AbstractContextManager["Observer"]):
 
     def judge(self, round_: Round, commands: Commands) -> Round:
         """Return the round with each queue's job statistics and history-based findings added."""
-        by_place: dict[str, list[Diagnosis]] = defaultdict(list)
-        for finding in round_.diagnoses.found:
-            by_place[finding.place].append(finding)
-        notified: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
-        for finding, is_notified in self._open_findings:
-            if is_notified:
-                notified[finding.place][finding.id] = finding
-        is_stopped = any(finding.id in STOPS_WRITES for finding in round_.diagnoses.found)
-        activity, lapsed, unseen = {}, set(), [*round_.diagnoses.unseen]
-        missed: list[Diagnosis] = []
+        tallies: dict[str, tuple[Tally, float]] = {}
+        unseen = [*round_.diagnoses.unseen]
         for feed in self._feeds_of_round.values():
             if feed.refusal:
                 unseen.append(Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",)))
-            for queue, tally in feed.tallies.items():
-                if (samples := round_.queues.get(name := str(queue))) is None:
-                    continue
-                samples = replace(samples, expected=self._expectations.of(queue))
-                _follow_workers(tally, samples, round_, feed.now, self._every)
-                activity[name] = tally.end_round(samples.after, feed.now)
-                case = rules.Case(
-                    samples, tally.record, activity[name], feed.now, self._every, commands,
-                    notified[name], is_stopped,
-                )  # fmt: skip
-                by_place[name] = rules.judge(case, by_place[name])
-                lapsed |= {(finding_id, name) for finding_id in case.lapsed}
-                missed += case.events
+            tallies |= {str(queue): (tally, feed.now) for queue, tally in feed.tallies.items()}
+        notified = (entry.finding for entry in self._open if entry.notified_urgency)
+        round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unseen)))
+        round_ = rules.judge_round(round_, tallies, notified, self._expectations, commands)
         self._end_round(round_)
-        findings = ranked([finding for findings in by_place.values() for finding in findings])
-        diagnoses = replace(round_.diagnoses, found=findings, unseen=tuple(unseen))
-        return replace(
-            round_,
-            diagnoses=diagnoses,
-            activity=activity,
-            lapsed=frozenset(lapsed),
-            missed_failures=missed,
-        )
+        return round_
 
     def _end_round(self, round_: Round) -> None:
         self._snapshots = {samples.queue: samples.after for samples in round_.queues.values()}
-        self._has_begun = self._has_begun or round_.has_all_queues
         if not round_.has_all_queues:
             return self._save() if round_.masters else None
         if not self._has_checked_names:
@@ -279,23 +236,3 @@ def _load(path: Path) -> dict[str, Record]:
         return formats.decode(content, Stored).queues
     except (OSError, ValueError):  # the history is learned again
         return {}
-
-
-def _follow_workers(
-    tally: Tally, queue: QueueSamples, round_: Round, now: float, every: float
-) -> None:
-    """Update a queue's crash loop detection with the connected workers, if they are visible."""
-    lives, workers = tally.record.lives, round_.workers_of(queue)
-    if round_.sees_workers(queue):
-        ages = {worker.address: worker.age or 0 for worker in workers}
-        if active := queue.after.counts.get("active", 0):
-            started = tally.earliest_start(active)
-            outlived = started is not None and started < now - max(ages.values(), default=0) - 3
-            is_orphaned = outlived or (not ages and queue.before.active == queue.after.active)
-            # Clients and jobs are not read at one moment, so one round may miss a brief worker.
-            was_orphaned = is_orphaned and started is not None and started == lives.orphan_start
-            lives.orphan_start = started if is_orphaned else None
-            if queue.after.unlocked or was_orphaned:
-                lives.last_abandoned = now
-        lives.advance(now, ages, every, has_fetched=tally.kinds["active"] > 0)
-    lives.calm_down(now, tally.record.total.last_completed or 0, every)

@@ -1,7 +1,4 @@
-"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds."""
 
 from collections.abc import Iterator, Mapping
 
@@ -9,7 +6,6 @@ from sturdis import replies
 from sturdis.bullmq.expectations import Expectation
 from sturdis.bullmq.queues import QueueSnapshot, unfinished
 from sturdis.doctor.facts import SETTLE_SECONDS, ServerActivity
-from sturdis.doctor.history import FEW
 from sturdis.doctor.judge.jobs import CHURN, REFUSED_WRITES
 from sturdis.doctor.judge.trends import OVERLONG_SECONDS
 from sturdis.watch.tally import Tally
@@ -17,39 +13,34 @@ from sturdis.watch.tally import Tally
 TURN_ROUNDS = 120
 """Every queue is sampled at least once in this many rounds."""
 
+LONGEST_PAUSE = 1_024
+"""The most rounds between two samples for the same weak sign."""
+
 BUSY_SHARE = 0.3
 """CPU use, as a fraction of one core, above which the server's load is sampled."""
 
-ODD_EVENTS = ("deduplicated", "delayed", "duplicated", "failed")
-"""Events that a healthy queue may have in every round, but that can be the sign of a problem."""
+ODD_EVENTS = ("deduplicated", "duplicated", "stalled")
+ODD_STATES = ("delayed", "prioritized", "waiting-children")
+"""What a healthy queue may have in every round, but that can be the sign of a problem."""
 
 
 def is_troubled(
     queue: QueueSnapshot, tally: Tally, expected: Expectation, now: float, *, has_workers: bool
 ) -> bool:
     """Return whether a queue has a symptom that justifies sampling it in every round."""
-    kinds, active = tally.kinds, queue.counts.get("active", 0)
+    record = tally.record
     if queue.waiting or queue.counts.get("paused"):
-        wait = tally.wait(queue, now) if kinds["active"] else _age_of_next(queue, now)
-        if expected.accepted_wait is None:
-            if wait >= SETTLE_SECONDS or queue.due or not (has_workers and kinds["active"]):
-                return True
-        elif (
-            wait > expected.accepted_wait
-            or queue.is_paused
-            or (has_workers and not kinds["active"])
-        ):
+        if expected.accepted_wait is not None and tally.wait(queue, now) > expected.accepted_wait:
             return True
-    if active:
-        started = tally.earliest_start(active)
-        if not has_workers or started is None or now - started >= OVERLONG_SECONDS / 2:
+        stands = now - record.waits.last_fetch >= SETTLE_SECONDS and not queue.is_limited
+        if queue.is_paused or (stands if has_workers else expected.workers == "always"):
             return True
-    is_fruitless = kinds["active"] >= active + FEW and not kinds["completed"]
-    return bool(kinds["stalled"] or is_fruitless or tally.record.total.failing)
-
-
-def _age_of_next(queue: QueueSnapshot, now: float) -> float:
-    return now - queue.added_ms / 1000 if queue.added_ms else 0.0
+    if queue.counts.get("active") and not has_workers:
+        return True
+    if record.is_fruitless(now, tally.every) and tally.kinds["active"]:
+        return True
+    is_failing = any(runs.failing or runs.is_suspect for runs in record.all_runs())
+    return is_failing or record.keeps_stalling(now)
 
 
 def hints(
@@ -62,14 +53,19 @@ def hints(
         gone = unfinished(before.counts) - unfinished(queue.counts) - tally.settled
         if gone > 0 or queue.counter < before.counter:
             yield "fewer jobs"
-        if queue.counts != before.counts and not tally.kinds:
+        if queue.counts != before.counts and not tally.kinds and tally.was_idle:
             yield "changed without an event"
         if queue.release != before.release:
             yield "another release"
     if not tally.is_complete:
         yield "missed events"
     yield from (kind for kind in ODD_EVENTS if tally.kinds[kind])
-    yield from (state for state in ("prioritized", "waiting-children") if queue.counts.get(state))
+    if tally.record.is_fruitless(now, tally.every):
+        yield "fruitless"
+    started = tally.earliest_start(queue.counts.get("active", 0))
+    if queue.counts.get("active") and now - (started or 0) >= OVERLONG_SECONDS:
+        yield "long job"
+    yield from (state for state in ODD_STATES if queue.counts.get(state))
     for member, schedule in tally.record.schedules.items():
         if not schedule.is_gone and now - schedule.next_run >= SETTLE_SECONDS:
             yield f"late {member}"
@@ -92,7 +88,7 @@ class Patience:
         if not any(round_number >= self._due.get(hint, (0, 0))[0] for hint in current):
             return False
         for hint in current:
-            pause = min(TURN_ROUNDS, 2 * self._due.get(hint, (0, 2))[1])
+            pause = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
             self._due[hint] = round_number + pause, pause
         return True
 

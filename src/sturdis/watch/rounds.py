@@ -1,7 +1,7 @@
 """The observations of one round of `watch`, and its blind spots.
 
-A round is one periodic run of `doctor`. A blind spot is something that the round could not read, or
-only sampled, so that a problem there may have been missed.
+A blind spot is something that the round could not read, or only sampled, so that a problem there
+may have been missed.
 """
 
 import re
@@ -44,15 +44,16 @@ class Round(Struct, frozen=True, dict=True):
     activity: Mapping[str, QueueActivity] = {}
     """The job statistics of each queue, with the same keys as `queues`."""
     lapsed: frozenset[tuple[str, str]] = frozenset()
-    """The id and queue of each finding that expired with age, without being fixed."""
-    missed_failures: Sequence[Diagnosis] = ()
-    """Events for failure periods that began and ended while `watch` was not running."""
+    """The symptom and queue of each finding that expired with age, without being fixed."""
+    certain: frozenset[tuple[str, str]] = frozenset()
+    """The symptom and queue of each finding that needs no second round to confirm it."""
+    unusual: Sequence[Diagnosis] = ()
+    """The findings that belong into the digest."""
 
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
         """The queues that were read, keyed like `Diagnosis.place`."""
-        read = (master.queues for master in self.masters if not isinstance(master.queues, Unseen))
-        return {queue.name: queue for queues in read for queue in queues}
+        return {queue.name: queue for master in self.masters for queue in master.seen_queues}
 
     def workers_of(self, queue: QueueSamples) -> Sequence[Client]:
         """Return the connections of a queue's workers, on the master that has the most."""
@@ -63,9 +64,8 @@ class Round(Struct, frozen=True, dict=True):
         for master in self.masters:
             if isinstance(master.clients, Unseen) or master.after.get("role") == "slave":
                 return False
-        return bool(self.workers_of(queue)) or not any(
-            master.nameless_workers for master in self.masters
-        )
+        has_nameless = any(master.nameless_workers for master in self.masters)
+        return bool(self.workers_of(queue)) or not has_nameless
 
     @cached_property
     def has_all_queues(self) -> bool:
@@ -84,7 +84,8 @@ class Round(Struct, frozen=True, dict=True):
         return frozenset(spots)
 
     @cached_property
-    def _is_stopped(self) -> bool:
+    def is_stopped(self) -> bool:
+        """Whether the server refuses writes, so that no queue can move."""
         return any(finding.id in STOPS_WRITES for finding in self.diagnoses.found)
 
     @cached_property
@@ -111,7 +112,7 @@ class Round(Struct, frozen=True, dict=True):
     def _spots_of_queue(self, finding: Diagnosis) -> set[str]:
         spots = set()
         # While writes are refused, doctor reports only that, and not its symptoms in queues.
-        if self._is_stopped:
+        if self.is_stopped:
             spots.add("writes are refused")
         if (finding.kind or finding.id in NEED_ALL_KEYS) and not self.has_all_keys:
             spots.add(SOME_KEYS)
@@ -120,15 +121,12 @@ class Round(Struct, frozen=True, dict=True):
                 spots.add("the queue is paused")
             if queue.history is None and any(queue.after.counts.values()):
                 spots.add("its jobs were not read")
-            if finding.id in NEED_WHOLE_LISTS and self._has_unread_lists(queue):
+            most = max(queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active"))
+            if finding.id in NEED_WHOLE_LISTS and most >= LONG_LIST and not self.has_all_keys:
                 spots.add(SOME_JOBS)
         elif not self.has_all_queues:
             spots.add("the queue was not read")
         return spots
-
-    def _has_unread_lists(self, queue: QueueSamples) -> bool:
-        longest = max(queue.after.counts.get(state, 0) for state in ("waiting", "paused", "active"))
-        return longest >= LONG_LIST and not self.has_all_keys
 
     def rules_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
         """Return whether a finding's absence from this round means that it has ended.

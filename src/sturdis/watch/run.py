@@ -31,14 +31,14 @@ from sturdis.redis.bounded import BoundedSocket
 from sturdis.report import Severity
 from sturdis.spec import Spec
 from sturdis.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
-from sturdis.watch import backup, events, ids, sight, tracking
+from sturdis.watch import backup, counters, digest, events, ids, sight, tracking
 from sturdis.watch.activity import QueueActivity
 from sturdis.watch.backup import ArchiveView
 from sturdis.watch.delivery import Destination, Webhook
 from sturdis.watch.dispatch import Deployment, Dispatcher
 from sturdis.watch.gauges import Gauges, gauges_of
 from sturdis.watch.history import Figures, History, Memory, figures_of, memory_of
-from sturdis.watch.notices import Notice, urgency
+from sturdis.watch.notices import Notice, is_alarm, urgency
 from sturdis.watch.observer import Observer
 from sturdis.watch.rounds import UNREACHABLE, Round
 from sturdis.watch.state import State, StateFolder, default_folder
@@ -129,6 +129,8 @@ class View(Struct, frozen=True):
     silenced_until: float | None = None
     is_heartbeat_lost: bool = False
     """Whether the heartbeat was called, and failed."""
+    unusual: Sequence[Diagnosis] = ()
+    """The entries of the next digest."""
 
 
 class Watcher(AbstractContextManager["Watcher"]):
@@ -158,9 +160,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
         self._target = pinned(target, spec)
         self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
-        self._rules = ignore.parse((*settings.ignore, *self._target.ignore))
-        expected = self._expected = expectations.parse((*self._target.expect, *settings.expect))
-        self._mistakes = ids.diagnose_mistakes(settings.spec_error, *expected.unknown_keys())
+        self._rules = ignore.parse((*settings.ignore, *self._target.spec.ignore))
+        self._expected = expectations.parse((*self._target.spec.expect, *settings.expect))
+        self._mistakes = ids.diagnose_mistakes(settings.spec_error, *self._expected.unknown_keys())
         name = settings.name or self._target.name
         with ExitStack() as stack:
             self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
@@ -168,32 +170,26 @@ class Watcher(AbstractContextManager["Watcher"]):
                 warn(f"the state in {self.folder.path} was damaged; open findings are told again")
             self._state = state or State(name)
             self.history = History(self.folder.path / "history.db", self._every)
+            is_direct = not isinstance(target, ClusterRequest)
             observer = Observer(
-                self.folder.path / "activity.json",
-                self._every,
-                expected,
-                warn,
-                stays_connected=not isinstance(target, ClusterRequest),
+                self.folder.path, self._every, self._expected, warn, stays_connected=is_direct
             )
             self._observer = stack.enter_context(observer)
             self.folder.save(self._state)
             self._close = stack.pop_all().close
         self._routine = Routine(error_texts=settings.error_texts, guide=observer)
-        self._routine.checks_all_keys = self._state.checks_all_keys
+        deployment = settings.deployment
         self._dispatcher = Dispatcher(
-            destinations,
-            heartbeat,
-            settings.deployment,
-            folder=self.folder,
-            state=self._state,
-            warn=warn,
+            destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
         )
-        self.view = View(name, self._every, deployment=settings.deployment)
+        self.view = View(name, self._every, deployment=deployment)
 
     @property
     def _archive(self) -> Advice | None:
         store = self._settings.archive or self._target.archive
-        return self._target.advice(_absolute_store(store)) if store else None
+        if store and "://" not in store:  # suggested commands must work from any folder
+            store = str(Path(store).expanduser().absolute())
+        return self._target.advice(store) if store else None
 
     def __exit__(self, *_error: object) -> None:
         self._close()
@@ -218,25 +214,22 @@ class Watcher(AbstractContextManager["Watcher"]):
         round_ = self._examine()
         figures, memory = figures_of(round_, state.baseline), memory_of(round_)
         all_events, notices = self._judge(round_)
+        notices += self._digest(round_, figures)
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(notices, round_)
         try:
-            self.history.record(
-                round_.at, figures, memory, [*dict.fromkeys((*all_events, *notices))]
-            )
+            self.history.record(round_.at, figures, memory, [*dict.fromkeys(all_events + notices)])
         except OutputError as error:
             self._warn(f"{error.what}: {error.why}")
         is_delivered = self._dispatcher.deliver()
-        open_findings = [entry for entry in state.findings.values() if entry.is_open]
-        open_findings.sort(key=lambda entry: -urgency(entry.finding))
+        tracked = [entry for entry in state.findings.values() if entry.is_open]
+        tracked.sort(key=lambda entry: -urgency(entry.finding))
         self.view = View(
             state.target,
             self._every,
             round_.at,
-            findings=[entry.finding for entry in open_findings],
-            unconfirmed=frozenset(
-                entry.finding for entry in open_findings if not entry.consecutive_rounds
-            ),
+            findings=[entry.finding for entry in tracked],
+            unconfirmed=frozenset(old.finding for old in tracked if not old.consecutive_rounds),
             unseen=[unseen.reason for unseen in accept(round_.diagnoses, self._rules).unseen],
             queues=figures,
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
@@ -251,6 +244,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             activity=round_.activity,
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
+            unusual=self._unusual(),
         )
         if is_delivered and not self._dispatcher.beat():
             self.view = replace(self.view, is_heartbeat_lost=True)
@@ -258,14 +252,8 @@ class Watcher(AbstractContextManager["Watcher"]):
 
     def _examine(self) -> Round:
         began, settings = time.time(), self._settings
-        tracked = (
-            entry
-            for entry in self._state.findings.values()
-            if entry.consecutive_rounds or entry.notified_urgency
-        )
-        is_survey = self._observer.begin_round(
-            (entry.finding, bool(entry.notified_urgency)) for entry in tracked
-        )
+        is_survey = self._observer.begin_round(self._state.findings.values())
+        self._routine.checks_all_keys = self._state.checks_all_keys
         try:
             with self._routine.round(is_survey=is_survey) as masters:
                 diagnoses = doctor(
@@ -280,19 +268,15 @@ class Watcher(AbstractContextManager["Watcher"]):
                 raise
             unseen = Unseen("nothing could be checked without the server")
             finding = _unreachable(error, has_answered=bool(self._state.baseline.nodes))
-            unreachable = Diagnoses(self._target.name, [finding], [unseen])
-            return Round(began, time.time(), unreachable)
+            return Round(began, time.time(), Diagnoses(self._target.name, [finding], [unseen]))
         self._target = self._target.with_user()
-        return self._observer.judge(
-            Round(began, time.time(), diagnoses, masters), self._target.commands
-        )
+        round_ = counters.dated(Round(began, time.time(), diagnoses, masters), self._state.rises)
+        return self._observer.judge(round_, self._target.commands)
 
     def _judge(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
         """Update the state with a round. Return all of its events, and the notices to send."""
-        state = self._state
-        emptied = events.emptied(state.baseline, round_)
-        state.baseline, changes = events.compare(state.baseline, round_, self._target.commands)
-        emptied.update(str(queue) for change in changes for queue in change.lost)
+        state, commands = self._state, self._target.commands
+        state.baseline, changes, emptied = events.compare(state.baseline, round_, commands)
         changes = [change for change in changes if not self._is_intended(change)]
         findings = [change.finding for change in changes]
         if self._archive:
@@ -307,27 +291,39 @@ class Watcher(AbstractContextManager["Watcher"]):
             notices += [notice] if notice else []
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
         has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
-        commands = self._target.commands
-        visibility = sight.compare(state.sight, round_, commands, has_store=bool(self._archive))
-        state.sight = visibility.sight
-        detected = (*round_.diagnoses.found, *visibility.findings, *self._dispatcher.findings())
+        state.sight, missed, round_ = sight.compare(
+            state.sight, round_, commands, has_store=bool(self._archive)
+        )
+        detected = (*round_.diagnoses.found, *missed, *self._dispatcher.findings())
         current = []
         for finding in (*detected, *self._mistakes):
             is_repeat = finding.id == "keys.flushed" and has_sent_flush
-            if not self._is_accepted(finding) and not is_repeat:
+            if is_alarm(finding) and not (self._is_accepted(finding) or is_repeat):
                 current.append(finding)
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
+        tracked = state.findings.items()
+        kept = {key: old for key, old in tracked if not self._is_accepted(old.finding)}
         state.findings, updates = tracking.advance(
-            {key: old for key, old in state.findings.items() if not self._is_accepted(old.finding)},
-            replace(round_, lapsed=round_.lapsed | visibility.lapsed),
-            current,
-            self._settings.repeat,
-            emptied,
-            commands=commands,
+            kept, round_, current, self._settings.repeat, emptied, commands=commands
         )
         window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
         news = (new for new in updates if not events.is_known(new, state.events, window, notified))
         return all_events, [*notices, *news]
+
+    def _digest(self, round_: Round, figures: Mapping[str, Figures]) -> list[Notice]:
+        """Add a round to the digest, and return its notices if it is due."""
+        state = self._state
+        minor = (finding for finding in round_.diagnoses.found if not is_alarm(finding))
+        state.digest.add(round_, (*round_.unusual, *minor), figures)
+        if not state.digest.is_due(round_.at):
+            return []
+        notices = [Notice("digest", round_.at, finding) for finding in self._unusual()]
+        state.digest = digest.Digest(round_.at)
+        return [] if self._rules.accept((digest.ID,), "", None) else notices
+
+    def _unusual(self) -> list[Diagnosis]:
+        entries = self._state.digest.findings(self._target.commands)
+        return [entry for entry in entries if not self._is_accepted(entry)]
 
     def _is_intended(self, change: events.Event) -> bool:
         """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
@@ -346,11 +342,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         state.full_check_in = max(0, state.full_check_in - 1)
         if state.checks_all_keys:
             state.full_check_in = FULL_CHECK_PAUSE if round_.has_all_keys else FUTILE_CHECK_PAUSE
-        is_awaited = any(
-            tracking.awaits_full_check(entry, round_) for entry in state.findings.values()
-        )
+        tracked = state.findings.values()
+        is_awaited = any(tracking.awaits_full_check(entry, round_) for entry in tracked)
         state.checks_all_keys = is_awaited and not state.full_check_in
-        self._routine.checks_all_keys = state.checks_all_keys
 
     def _is_accepted(self, finding: Diagnosis) -> bool:
         return self._rules.accept(finding.ids, finding.queue, finding.prefix)
@@ -369,8 +363,7 @@ class Target:
     request: TargetRequest | ClusterRequest
     name: str
     commands: Commands
-    ignore: Sequence[str]
-    """The ignore rules of its spec."""
+    spec: Spec
     archive: str = ""
     """The backup store of its `up`; empty if there is none."""
     key_files: Sequence[str] = ()
@@ -378,8 +371,6 @@ class Target:
     is_billed: bool = False
     unconfirmed: ResolvedTarget | None = None
     """Set until a login has shown whether the word before the @ is a user or a password."""
-    expect: Sequence[str] = ()
-    """The expectations of its spec."""
 
     def with_user(self) -> "Target":
         """Return the target with its user in the commands; unchanged if the login fails."""
@@ -402,7 +393,7 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
 
         with connect(request, spec or load_spec()) as (cluster, wanted):
             name = f"{wanted.name} in namespace {wanted.namespace} of {cluster.name}"
-            return Target(request, name, cluster.commands, wanted.ignore, expect=wanted.expect)
+            return Target(request, name, cluster.commands, wanted)
     located = locate(request, reads_only=True)
     up = located.running
     if located.origin == FROM_UP and not (up and up.at.sentinels):
@@ -411,22 +402,7 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     archive, key_files = (up.archive, up.key_files) if up else ("", ())
     name, is_billed = str(located.address), providers.bills_commands(located.address)
     unconfirmed = located if located.address.lone_user else None
-    return Target(
-        request,
-        name,
-        located.commands,
-        spec.ignore,
-        archive,
-        key_files,
-        is_billed,
-        unconfirmed,
-        expect=spec.expect,
-    )
-
-
-def _absolute_store(store: str) -> str:
-    """Make a store's path absolute, so that suggested commands work from any folder."""
-    return store if "://" in store else str(Path(store).expanduser().absolute())
+    return Target(request, name, located.commands, spec, archive, key_files, is_billed, unconfirmed)
 
 
 def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:

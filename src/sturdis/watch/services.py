@@ -1,10 +1,10 @@
-"""Loads only the documented Apprise plugins, to save memory.
+"""Loads only the documented Apprise plugins, to save memory, and mends the one for Slack.
 
 See docs/decisions/monitoring.md#memory.
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from apprise import AppriseAsset, NotifyBase
@@ -40,3 +40,17 @@ def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
     except (AppriseException, AttributeError, ImportError, LookupError, TypeError, ValueError):
         pass  # fall back to Apprise's own lookup, also if a release has moved a plugin
     return None
+
+
+def add_previews(slack: Any) -> None:
+    """Give each post the `fallback` that Slack shows in a notification, and Apprise leaves out."""
+    send = slack._send  # noqa: SLF001  it has no other hook
+
+    def send_with_preview(
+        url: str, payload: dict[str, Any], *arguments: Any, **options: Any
+    ) -> Any:
+        for attachment in payload.get("attachments", ()):
+            attachment.setdefault("fallback", attachment.get("title", "Sturdis"))
+        return send(url, payload, *arguments, **options)
+
+    slack._send = send_with_preview  # noqa: SLF001

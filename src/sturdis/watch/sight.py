@@ -1,11 +1,9 @@
-"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left."""
 
 from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis import replies
 from sturdis.commands import Commands
@@ -63,25 +61,21 @@ class Sight(Struct, frozen=True):
     followers: Mapping[str, Followers] = {}
 
 
-class Comparison(Struct, frozen=True):
-    """The updated record of what is visible, and the findings on what no longer is."""
-
-    sight: Sight
-    findings: list[Diagnosis] = []
-    lapsed: frozenset[tuple[str, str]] = frozenset()
-    """The id and queue of each finding that expired with age."""
-
-
-def compare(before: Sight, round_: Round, commands: Commands, *, has_store: bool) -> Comparison:
-    """Return findings for what earlier rounds could see and this one cannot.
+def compare(
+    before: Sight, round_: Round, commands: Commands, *, has_store: bool
+) -> tuple[Sight, list[Diagnosis], Round]:
+    """Return the next sight, findings on what is no longer seen, and the round with their lapses.
 
     `has_store` says whether a backup store is configured, which doctor then checks itself.
     """
     diagnoses = round_.diagnoses
     reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
     if UNREACHABLE in reported:
-        return Comparison(before)
-    followers = _followers(before.followers, round_)
+        return before, [], round_
+    followers, lapsed = _followers(before.followers, round_), round_.lapsed
+    for name, group in followers.items():
+        if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS:
+            followers[name], lapsed = Followers(), lapsed | {(name, "")}
     # A configured backup must be readable, even if this watcher has never read it.
     expected = before.visible | {"archive"} if has_store else before.visible
     findings = [*_hidden(expected, round_, commands, reported)]
@@ -90,24 +84,15 @@ def compare(before: Sight, round_: Round, commands: Commands, *, has_store: bool
         findings += _missed(REPLICA_LOST, followers, round_, commands)
     if not has_store:
         findings += _missed(ARCHIVER_LOST, followers, round_, commands)
-    if any(
-        cause.severity is Severity.CRITICAL and cause.id in REFUSING_COMMANDS
-        for cause in diagnoses.found
-    ):
+    critical = {cause.id for cause in diagnoses.found if cause.severity is Severity.CRITICAL}
+    if critical & REFUSING_COMMANDS:
         findings = [finding for finding in findings if finding.id in before.lost]
     visible = before.visible | {check.check for check in diagnoses.passed}
     if round_.masters:
         unseen = (*diagnoses.unseen, *diagnoses.accepted_unseen)
         visible |= SUBJECTS.keys() - {name for reason in unseen for name in reason.ids}
-    lapsed = frozenset(
-        (name, "")
-        for name, group in followers.items()
-        if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS
-    )
-    followers |= {name: Followers() for name, _place in lapsed}
-    findings = [finding for finding in findings if (finding.id, "") not in lapsed]
     sight = Sight(visible, frozenset(finding.id for finding in findings), followers)
-    return Comparison(sight, findings, lapsed)
+    return sight, findings, replace(round_, lapsed=lapsed)
 
 
 def _hidden(

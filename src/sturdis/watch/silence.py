@@ -7,8 +7,7 @@ from msgspec import Struct
 
 from sturdis import formats
 from sturdis.errors import DataError, FormatError
-from sturdis.watch.notices import Kind, Notice, is_problem, key_of
-from sturdis.watch.rules import NAME_FAILING
+from sturdis.watch.notices import Kind, Notice, is_problem
 from sturdis.watch.tracking import Tracked
 
 FILE = "silence.json"
@@ -56,15 +55,15 @@ def catch_up(
 ) -> list[Notice]:
     """Return the notices to send when a silence ends.
 
-    These are lost or failed jobs, the resolutions that still matter, and every open problem.
+    These are lost jobs, the digests, the resolutions that still matter, and every open problem.
     """
     notices = []
     is_new: dict[str, bool] = {}
     ends: dict[str, Notice] = {}
     for notice in withheld:
-        key = key_of(notice.finding)
-        if notice.kind == "event":
-            notices += [notice] if notice.lost_jobs or notice.finding.id == NAME_FAILING else []
+        key = notice.key
+        if notice.kind in ("event", "digest"):
+            notices += [notice] if notice.lost_jobs or notice.kind == "digest" else []
             continue
         is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
         if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):
@@ -72,8 +71,7 @@ def catch_up(
     for key, tracked in findings.items():
         if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
             kind: Kind = "problem" if key in is_new else "reminder"
-            notices.append(
-                Notice(kind if is_problem(tracked.finding) else "risk", at, tracked.finding)
-            )
+            kind = kind if is_problem(tracked.finding) else "risk"
+            notices.append(Notice(kind, at, tracked.finding, incident=key))
             ends.pop(key, None)
     return [*ends.values(), *notices]

@@ -1,7 +1,4 @@
-"""What `watch` remembers from round to round, and the folder that keeps it across restarts.
-
-A round is one periodic run of `doctor` by `watch`.
-"""
+"""What `watch` remembers from round to round, and the folder that keeps it across restarts."""
 
 import hashlib
 import os
@@ -9,17 +6,17 @@ import sqlite3
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from sturdis import formats
 from sturdis.errors import DataError, OutputError
 from sturdis.target import UpServer
+from sturdis.watch.counters import Rises
+from sturdis.watch.digest import Digest
 from sturdis.watch.events import Baseline
 from sturdis.watch.notices import Notice
 from sturdis.watch.sight import Sight
 from sturdis.watch.tracking import Tracked
-
-FORMAT = formats.FIRST
 
 FILE = "state.json"
 
@@ -28,7 +25,7 @@ class State(Struct):
     """The content of `state.json`."""
 
     target: str
-    format: int = FORMAT
+    format: int = formats.FIRST
     findings: dict[str, Tracked] = {}
     baseline: Baseline = Baseline()
     events: list[Notice] = []
@@ -48,6 +45,8 @@ class State(Struct):
     """Whether the next round checks all keys. It is stored so that it works with `--once`."""
     full_check_in: int = 0
     """Rounds until another check of all keys is allowed."""
+    digest: Digest = field(default_factory=Digest)
+    rises: Rises = {}
 
 
 def default_folder(target: str) -> Path:
@@ -116,7 +115,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         """
         try:
             content = self._file.read_bytes()
-            formats.require_readable(str(self._file), content, FORMAT)
+            formats.require_readable(str(self._file), content)
             try:
                 state = formats.decode(content, State)
             except ValueError:
@@ -143,9 +142,8 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         """
         temporary = self._file.with_suffix(".new")
         try:
-            with temporary.open(
-                "wb"
-            ) as file:  # `files.write_durably` needs flags that Windows lacks
+            # `files.write_durably` needs flags that Windows lacks.
+            with temporary.open("wb") as file:
                 file.write(formats.encode(state))
                 file.flush()
                 os.fsync(file.fileno())

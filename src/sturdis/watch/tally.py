@@ -1,8 +1,6 @@
 """Counts one queue's BullMQ events by job name and by scheduler.
 
 Times are Unix seconds by the server's clock.
-
-A round is one periodic run of `doctor` by `watch`.
 """
 
 import re
@@ -14,21 +12,29 @@ from itertools import islice
 from msgspec import Struct
 
 from sturdis.bullmq import layout
-from sturdis.bullmq.events import ENDS, Event
+from sturdis.bullmq.events import ENDS, MOVES, Event
 from sturdis.bullmq.queues import QueueSnapshot, unfinished
 from sturdis.bullmq.schedulers import Scheduler
+from sturdis.bullmq.signature import signature_id
 from sturdis.bullmq.text import to_bytes, to_text
 from sturdis.units import shortened
 from sturdis.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
-from sturdis.watch.habits import Arrivals, Failing, Lives, Runs, Waits
+from sturdis.watch.habits import Arrivals, Waits
+from sturdis.watch.windows import Runs
 
 MAX_NAMES = 50
 
 OTHER_NAMES = "*"
 """The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
 
-ALL_NAMES = "**"
-"""The key for the whole queue in `Record.missed_failures`."""
+MAX_RETRYING = 5_000
+"""The most ids of jobs in backoff that are remembered for a queue."""
+
+FRUITLESS_ROUNDS, FRUITLESS_SECONDS = 5, 300
+"""How long attempts may fail without any success, as in a hiccup. The shorter one applies."""
+
+MANY_STALLS, STALLS_SECONDS = 5, 600
+"""Jobs keep stalling if five of BullMQ's checks have found some in ten minutes, one just now."""
 
 SPARE_JOBS = 200
 """How many jobs stay in memory beyond the queue's unfinished ones.
@@ -39,6 +45,7 @@ The same number of failed jobs is remembered, to recognise their retries.
 _ID = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
 )
+_DIGITS = re.compile(r"[\d*]+")
 
 
 @lru_cache(maxsize=1024)
@@ -68,12 +75,9 @@ class Record(Struct, omit_defaults=True):
     since: float
     """The time of the first event that was counted."""
     watched_since: float
-    is_new: bool
-    """Whether the queue appeared while `watch` was running."""
     total: Runs
     arrivals: Arrivals
     waits: Waits
-    lives: Lives
     names: dict[str, Runs] = {}
     schedules: dict[str, Schedule] = {}
     last_completed: dict[str, float] = {}
@@ -82,29 +86,48 @@ class Record(Struct, omit_defaults=True):
     It is kept apart from `names`, whose size is limited.
     """
     cursor: str = ""
+    stalls: list[float] = []
+    """The last times at which BullMQ's check found stalled jobs."""
     last_round: float = 0
     last_empty: float = 0
     """The time of the last round in which no job was waiting."""
     last_gap: float = 0
     """The last time that events were missed."""
-    visible_since: float = 0
-    """Since when every round has read the queue."""
-    untold_failures: int = 0
-    """The number of failed jobs that have not been retried or accounted for yet."""
-    first_untold_failure: float = 0
-    """When the first of those jobs failed."""
-    last_name_failing: float = 0
-    """The time of the last round in which a history-based finding covered the failures."""
+    last_served: float = 0
+    """The time of the last round in which the queue had workers that were not stopped."""
+    retrying: set[str] = set()
+    """The ids of the delayed jobs that were put back after an attempt."""
+    first_put_back: float = 0
+    """When a job was first put back since the last one completed; 0 if none was."""
     carried_ends: int = 0
     """Jobs that ended while the last round ran, and that it may have counted as unfinished."""
-    missed_failures: dict[str, Failing] = {}
-    """Unreported failure periods from while `watch` was not running, by name or `ALL_NAMES`."""
 
     @classmethod
-    def begin(cls, since: float, now: float, *, is_new: bool) -> "Record":
+    def begin(cls, since: float, now: float) -> "Record":
         """Return the record of a queue that is first seen now, with events from `since` on."""
-        habits = Runs(), Arrivals(last=since), Waits(), Lives()
-        return cls(since, now, is_new, *habits, last_round=now, last_empty=since, visible_since=now)
+        return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
+
+    def all_runs(self) -> list[Runs]:
+        """Return the statistics of the whole queue, and then of its names and schedulers."""
+        scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
+        return [self.total, *self.names.values(), *scheduled]
+
+    def kin_of(self, schedule: Schedule) -> list[Schedule]:
+        """Return the other schedulers that add the same job, as with one for each customer."""
+        job = _DIGITS.sub("", schedule.job_name)
+        others = (other for other in self.schedules.values() if other is not schedule)
+        return [other for other in others if _DIGITS.sub("", other.job_name) == job]
+
+    def keeps_stalling(self, now: float) -> bool:
+        """Return whether jobs have stalled more often lately than a deployment explains."""
+        if len(self.stalls) < MANY_STALLS or now - self.stalls[-1] > STALLS_SECONDS / MANY_STALLS:
+            return False
+        return now - self.stalls[0] < STALLS_SECONDS
+
+    def is_fruitless(self, now: float, every: float) -> bool:
+        """Return whether jobs have been put back for a while, and none has completed."""
+        patience = min(FRUITLESS_SECONDS, FRUITLESS_ROUNDS * every)
+        return 0 < self.first_put_back <= now - patience
 
 
 class _Job(Struct, gc=False):
@@ -128,16 +151,16 @@ class Tally:
     """
 
     def __init__(self, record: Record, every: float) -> None:
-        self.record, self._every = record, every
+        self.record, self.every = record, every
         self.kinds: Counter[str] = Counter()
         """The number of events of each kind since the last round."""
+        self.was_idle = False
+        """Whether the last round had no event, which it may have read after it counted the jobs."""
         self.is_complete = True
         self.settled = record.carried_ends
         self._round = self._removed = self._retried = 0
-        self._arrived: list[tuple[float, int]] = []
-        """For each round-long interval since the last round: its start, and the jobs added."""
+        self._failed_names: Counter[str] = Counter()
         self._round_began = float("inf")
-        self._is_catching_up = False
         self._jobs: dict[bytes, _Job] = {}
         self._failed: dict[bytes, _Job] = {}
         self._forgotten_failures = record.total.failed
@@ -156,11 +179,8 @@ class Tally:
         added = {event.job for event in events if event.kind == "added"}
         jobs = [event.job for event in events if event.kind == "failed"]
         jobs += [event.job for event in events if event.kind in ("waiting", "active", "completed")]
-        return [
-            job
-            for job in dict.fromkeys(jobs)
-            if job and job not in added and job not in self._jobs and job not in self._failed
-        ]
+        unknown = (job for job in dict.fromkeys(jobs) if job and job not in added)
+        return [job for job in unknown if job not in self._jobs and job not in self._failed]
 
     def count(
         self,
@@ -184,34 +204,30 @@ class Tally:
             self._jobs[job_id] = _Job(without_ids(to_text(name)), is_named_late=job_id in ended)
         for event in events:
             self.kinds[event.kind] += 1
+            at = event.time_ms / 1000 + clock_offset
             if event.job is not None:
-                self._count(event, event.job, event.time_ms / 1000 + clock_offset)
+                self._count(event, event.job, at)
+            elif event.kind == "delayed":  # Bull does not say which job, nor why
+                self._put_back(at)
         while len(self._jobs) > limit:  # drop the newest: the oldest run next
             self._jobs.popitem()
 
     def _count(self, event: Event, job_id: bytes, at: float) -> None:
+        if self.record.retrying and event.kind in MOVES:
+            self.record.retrying.discard(to_text(job_id))
         if event.kind == "added":
             self._failed.pop(job_id, None)  # its id is given to another job
-            self._jobs[job_id] = _Job(
-                without_ids(to_text(event.fields.get(b"name", b""))), self._round
-            )
+            name = without_ids(to_text(event.fields.get(b"name", b"")))
+            self._jobs[job_id] = _Job(name, self._round)
             self._arrive(job_id, at)
         elif event.kind == "waiting":
-            failed = self._failed.get(job_id)
-            job = self._job(job_id)
-            # Some releases also write `prev` failed between two attempts of an active job.
-            if failed or (event.fields.get(b"prev") == b"failed" and job.started is None):
-                self._note_retry(job_id, failed)
-            elif not event.fields and job.ready is None and job.started is None:
-                # Bull has no `added` event.
-                self._arrive(job_id, at)
-            job.ready, job.started = at, None
+            self._enqueue(event, job_id, at)
         elif event.kind == "active":
             self._start(job_id, at)
-        elif event.kind == "delayed" and job_id in self._jobs:
-            self._jobs[job_id].started = None
-        elif event.kind == "stalled":
-            self.record.lives.stall(at)
+        elif event.kind == "delayed":
+            self._delay(job_id, at)
+        elif event.kind == "stalled" and at - max(self.record.stalls, default=0) >= 1:
+            self.record.stalls = [*self.record.stalls, at][-MANY_STALLS:]
         elif event.kind in ENDS:
             self._end(event, job_id, at)
 
@@ -221,19 +237,45 @@ class Tally:
             self._jobs[job_id] = _Job(retried.name if retried else UNNAMED)
         return self._jobs[job_id]
 
+    def _enqueue(self, event: Event, job_id: bytes, at: float) -> None:
+        failed, job = self._failed.get(job_id), self._job(job_id)
+        # Some releases also write `prev` failed between two attempts of an active job.
+        if job.started is not None:
+            self._put_back(at)
+        elif failed:
+            self._retried += 1
+            for runs in self._runs_of(job_id, job):
+                runs.retry(failed.failed_at)
+        elif event.fields.get(b"prev") == b"failed":
+            # A job that failed before the counting began makes up for no counted failure.
+            self._retried += self._forgotten_failures > 0
+            self._forgotten_failures = max(0, self._forgotten_failures - 1)
+        elif not event.fields and job.ready is None:  # Bull has no `added` event
+            self._arrive(job_id, at)
+        job.ready, job.started = at, None
+
     def _arrive(self, job_id: bytes, at: float) -> None:
-        # One read may bring the events of hours, so only their times show a burst.
-        is_same_span = self._arrived and at - self._arrived[-1][0] <= self._every
-        start, jobs = self._arrived.pop() if is_same_span else (at, 0)
-        self._arrived.append((start, jobs + 1))
         if not job_id.startswith(layout.SCHEDULED):
-            self.record.arrivals.add(at, self._every)
+            self.record.arrivals.add(at)
+
+    def _delay(self, job_id: bytes, at: float) -> None:
+        if job := self._jobs.get(job_id):
+            if job.started is None:
+                return  # it was added with a delay
+            job.started = None
+        if len(self.record.retrying) < MAX_RETRYING:
+            self.record.retrying.add(to_text(job_id))
+        self._put_back(at)
+
+    def _put_back(self, at: float) -> None:
+        self.record.first_put_back = self.record.first_put_back or at
 
     def _start(self, job_id: bytes, at: float) -> None:
         job = self._job(job_id)
-        if job.ready is not None:
-            wait = job.waited = max(0.0, at - job.ready)
-            self.record.waits.add(at, wait, self._every)
+        wait = None if job.ready is None else max(0.0, at - job.ready)
+        self.record.waits.add(at, wait, self.every)
+        if wait is not None:
+            job.waited = wait
             for runs in self._runs_of(job_id, job):
                 runs.waited(wait)
         job.ready, job.started = None, at
@@ -247,31 +289,26 @@ class Tally:
         del self._jobs[job_id]
         self.settled += job.round != self._round
         record.carried_ends += at >= self._round_began
-        for runs in self._runs_of(job_id, job):
-            if event.kind == "failed":
-                runs.fail(at)
-                if runs.failing and self._is_catching_up:
-                    runs.failing.is_unwatched = True
-            elif event.kind == "removed":
-                runs.removed += 1
-            else:
-                failing = runs.failing
-                runs.complete(at)
-                if failing and failing.is_unwatched and not runs.failing:
-                    self._note_missed(runs, job.name, failing)
-                if job.started is not None:
-                    runs.ran(max(0.0, at - job.started))
+        all_runs = self._runs_of(job_id, job)
         if event.kind == "failed":
+            error = signature_id(to_text(event.detail))
+            total, named, *scheduled = all_runs
+            total.fail(at, error)
+            named.fail(at, error)
+            for runs in scheduled:
+                runs.fail(at, error, is_scheduler=True)
             self._note_failure(job_id, job, at)
         elif event.kind == "completed":
+            for runs in all_runs:
+                runs.complete(at, all_runs[1])
+                if job.started is not None:
+                    runs.ran(max(0.0, at - job.started), is_behind=bool(record.waits.backlog))
             self._note_success(job.name, at)
         else:
             self._removed += 1
 
     def _note_failure(self, job_id: bytes, job: _Job, at: float) -> None:
-        if not self.record.untold_failures:
-            self.record.first_untold_failure = at
-        self.record.untold_failures += 1
+        self._failed_names[job.name if job.name in self.record.names else OTHER_NAMES] += 1
         job.failed_at, self._failed[job_id] = at, job
         if len(self._failed) > SPARE_JOBS:
             del self._failed[next(iter(self._failed))]
@@ -279,39 +316,9 @@ class Tally:
         if job.is_named_late and job.name in self.record.names:
             self._named_late.add(job.name)
 
-    def _note_missed(self, runs: Runs, name: str, failing: Failing) -> None:
-        if runs is self.record.total:
-            name = ALL_NAMES
-        elif runs is not self.record.names.get(name):
-            return  # the jobs of a scheduler also count for their name
-        if earlier := self.record.missed_failures.get(name):
-            earlier.failed += failing.failed
-            earlier.retried += failing.retried
-        else:
-            self.record.missed_failures[name] = failing
-
-    def _note_retry(self, job_id: bytes, job: _Job | None) -> None:
-        """Count the retry of a failed job; `job` is None if it is no longer in memory."""
-        record = self.record
-        if job:
-            is_unreported = job.failed_at >= record.first_untold_failure
-            for runs in self._runs_of(job_id, job):
-                runs.retry(job.failed_at)
-            for name in (job.name, ALL_NAMES):
-                missed = record.missed_failures.get(name)
-                if missed and job.failed_at >= missed.since:
-                    missed.retried += 1
-        elif self._forgotten_failures:
-            self._forgotten_failures -= 1
-            is_unreported = record.untold_failures > len(self._failed)
-        else:
-            return  # it failed before the counting began
-        self._retried += 1
-        if is_unreported and record.untold_failures:
-            record.untold_failures -= 1
-
     def _note_success(self, name: str, at: float) -> None:
         record = self.record
+        record.first_put_back = 0
         for expected in record.last_completed:
             if name in (UNNAMED, expected):
                 record.last_completed[expected] = at
@@ -363,9 +370,8 @@ class Tally:
         for scheduler in new:
             name = without_ids(to_text(scheduler.name or scheduler.id))
             is_finite = bool(scheduler.limit or scheduler.end_ms)
-            schedules[to_text(scheduler.id)] = Schedule(
-                str(scheduler), name, now, now, 0, is_finite
-            )
+            schedule = Schedule(str(scheduler), name, now, now, 0, is_finite)
+            schedules[to_text(scheduler.id)] = schedule
         for member, schedule in [*schedules.items()]:
             due = due_ms.get(to_bytes(member))
             schedule.is_gone = due is None
@@ -381,6 +387,7 @@ class Tally:
         self.is_complete, record = False, self.record
         record.last_gap = now
         record.arrivals.last = max(record.arrivals.last, now)
+        record.waits.last_fetch, record.waits.usual_jobs = now, 0
         self._jobs.clear()  # their ids may be given out again
 
     def wait(self, snapshot: QueueSnapshot, now: float) -> float:
@@ -390,7 +397,7 @@ class Tally:
             job = self._jobs.get(to_bytes(job_id))
             if job and job.ready is not None:
                 waits.append(now - job.ready)
-            elif job and job.started is not None:  # it was fetched after the snapshot
+            elif job and job.waited:  # it was fetched after the snapshot
                 waits.append(job.waited)
             elif snapshot.added_ms and job_id == snapshot.next_jobs[0]:
                 waits.append(now - max(snapshot.added_ms / 1000, self.record.last_empty))
@@ -404,38 +411,36 @@ class Tally:
     def begin_round(self, began: float) -> None:
         """Record a round's start. Jobs that end from now on may be counted as unfinished by it."""
         self._round_began, self.record.carried_ends = began, 0
-        pause = began - self.record.last_round
-        self._is_catching_up = pause > (2 * self._every if self._round else 0)
 
     def end_round(self, snapshot: QueueSnapshot, now: float) -> QueueActivity:
         """Return the figures of the round, and begin to count for the next."""
         record, wait = self.record, self.wait(snapshot, now)
-        drained_until = now - wait - 2 * self._every
-        arrived = max((jobs for start, jobs in self._arrived if start >= drained_until), default=0)
-        record.waits.advance(now, wait, arrived, self._every)
+        record.waits.advance(now, wait, snapshot.waiting, self.every)
+        if not (delayed := snapshot.counts.get("delayed", 0)):
+            record.retrying.clear()  # a drain or a clean ends them without an event
         if not snapshot.waiting:
             record.last_empty = now
-        if now - record.last_round > 2 * self._every:
-            record.visible_since = now
         record.last_round = now
-        by_frequency = sorted(
-            record.names.items(), key=lambda item: -item[1].completed - item[1].failed
-        )
+        names = sorted(record.names.items(), key=lambda item: -item[1].completed - item[1].failed)
+        completed, failed = self.kinds["completed"], self.kinds["failed"]
         activity = QueueActivity(
             record.since,
             record.total.figures(),
-            JobFigures(
-                self.kinds["completed"], self.kinds["failed"], self._removed, retried=self._retried
-            ),
+            JobFigures(completed, failed, self._removed, retried=self._retried),
             self.kinds["active"],
-            {name: runs.figures() for name, runs in by_frequency},
+            {name: runs.figures() for name, runs in names},
             [_scheduler_figures(schedule) for schedule in record.schedules.values()],
             wait,
-            is_wait_normal=record.waits.backlog is None,
             is_complete=self.is_complete,
             settled=self.settled,
+            failed_names=self._failed_names,
+            failed_lately=max(runs.failed_lately for runs in record.all_runs()),
+            retrying=None if snapshot.is_of_bull else min(delayed, len(record.retrying)),
         )
-        self.start_anew()
+        self.was_idle = not self.kinds
+        self.kinds, self.is_complete, self.settled = Counter(), True, record.carried_ends
+        self._failed_names, self._removed, self._retried = Counter(), 0, 0
+        self._round, self._round_began = self._round + 1, float("inf")
         # Jobs that were drained or cleaned have no event that ends them.
         surplus = len(self._jobs) - unfinished(snapshot.counts) - SPARE_JOBS
         for job_id in [*islice(self._jobs, max(0, surplus))]:
@@ -444,13 +449,6 @@ class Tally:
             # save memory on a queue that never had a worker; names can be read again
             self._jobs = {}
         return activity
-
-    def start_anew(self) -> None:
-        """Reset the per-round counters, so that the next round counts only later events."""
-        self.kinds, self.is_complete, self.settled = Counter(), True, self.record.carried_ends
-        self._arrived, self._removed, self._retried = [], 0, 0
-        self._round, self._is_catching_up = self._round + 1, False
-        self._round_began = float("inf")
 
 
 def _scheduler_figures(schedule: Schedule) -> SchedulerFigures:

@@ -1,6 +1,6 @@
 """Decides when to send a finding, a reminder of it, and its resolution.
 
-A round is one periodic run of `doctor`. Its blind spots are what it could not read or only sampled.
+The findings of a queue that share a symptom are one incident, which is tracked under one key.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -9,25 +9,16 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.commands import PLAIN, Commands
+from sturdis.doctor.catalog import Trait, ids_with
 from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.judge.advice import jobs_are
+from sturdis.doctor.facts import QueueSamples
+from sturdis.doctor.history import History
 from sturdis.report import Severity
-from sturdis.units import lasting, listed
-from sturdis.watch import aftermath
+from sturdis.units import listed
+from sturdis.watch import aftermath, notices
 from sturdis.watch.activity import QueueActivity
-from sturdis.watch.aftermath import Remains, Toll
-from sturdis.watch.notices import (
-    DELETED,
-    DOUBTFUL_ENDS,
-    LAPSED,
-    SETTLED,
-    Kind,
-    Notice,
-    is_problem,
-    key_of,
-    urgency,
-)
-from sturdis.watch.recovery import DOUBTS, Recovery, recovery, shows_cure
+from sturdis.watch.aftermath import Toll
+from sturdis.watch.notices import Kind, Notice, is_problem, key_of, symptom_of, urgency
 from sturdis.watch.rounds import SAMPLED, UNREACHABLE, Round
 
 HOLD = 2
@@ -41,17 +32,18 @@ REMEMBERED = 60
 
 FLAPS = "It comes and goes, so its end is told only after it has stayed away for {} rounds."
 
-RECOVERED = "It last happened {} ago, and {} jobs or more have completed since then."
-
-MAY_BE_OVER = "It may be over already. "
-
 ALSO = "New since the last message: {}."
 
 SUBJECTS_NAMED = 5
 
 ANOTHER_IS_OPEN = "Over, but another problem is open"
 
-BACKLOG = "queue.backlog"
+DOUBTS = {
+    **dict.fromkeys(ids_with(Trait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED),
+    **dict.fromkeys(ids_with(Trait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED),
+    "queue.paused": notices.STILL_PAUSED,
+}
+"""Findings that can disappear without being fixed, each with the note to send in that case."""
 
 
 class Tracked(Struct, frozen=True):
@@ -87,6 +79,8 @@ class Tracked(Struct, frozen=True):
     """The job names and schedulers already notified, each with its consecutive absent rounds."""
     new_subjects: tuple[str, ...] = ()
     """The job names and schedulers that two rounds have confirmed, but no message has named."""
+    notified_as: Diagnosis | None = None
+    """The finding as it was last notified, under which its end is notified too."""
 
     @property
     def is_open(self) -> bool:
@@ -121,48 +115,40 @@ def advance(
         emptied: The queues that have lost jobs since the round before.
         commands: Builds the retry commands in resolutions.
     """
-    current = _current(tracked, round_, findings)
-    after, notices = {}, []
+    current = _current(tracked, findings)
+    after, due = {}, []
     for key in {**current, **tracked}:
         entry: Tracked | None
-        recovered = _recovered(tracked[key], round_) if key in current and key in tracked else None
-        if key in current and not recovered:
+        if key in current:
             entry = _after_detection(tracked.get(key), current[key], round_)
-            if kind := _notice_due(entry, round_.at, repeat_seconds):
-                note = _remark(entry, round_)
+            if kind := _notice_due(entry, round_, repeat_seconds):
+                notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
                 is_escalation = bool(entry.notified_urgency) and kind != "reminder"
-                notices.append(
-                    Notice(kind, round_.at, entry.finding, note, is_escalation=is_escalation)
-                )
+                due.append(replace(notice, is_escalation=is_escalation))
                 entry = _mark_notified(entry, round_.at)
         else:
-            entry = _after_absence(tracked[key], round_, is_reported=key in current)
+            entry = _after_absence(tracked[key], round_)
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
             if entry and entry.notified_urgency and entry.absent >= entry.hold:
-                notices.append(_resolution(entry, round_, recovered, commands))
+                due.append(replace(_resolution(entry, round_, commands), incident=key))
                 entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
         if entry:
             after[key] = entry
     still_open = [other.finding for other in after.values() if other.notified_urgency]
-    return after, [_with_open_problems(notice, still_open) for notice in notices]
+    return after, [_with_open_problems(notice, still_open) for notice in due]
 
 
-def _current(
-    tracked: Mapping[str, Tracked], round_: Round, findings: Iterable[Diagnosis]
-) -> dict[str, Diagnosis]:
-    """Return a round's findings by key. A notified backlog stays until waits are normal."""
+def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
+    """Return a round's findings by key. A symptom keeps its key whatever explains it now."""
+    by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
+    keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
     current: dict[str, Diagnosis] = {}
     for finding in findings:
-        key = key_of(finding)
+        key, symptom = key_of(finding), symptom_of(finding)
+        if symptom in (notices.WAITING, notices.FAILING):
+            key = keys.setdefault((symptom, finding.place), key)
         current[key] = _merged(current[key], finding) if key in current else finding
-    for key, before in tracked.items():
-        if (
-            key not in current
-            and before.notified_urgency
-            and (backlog := _lasting_backlog(before, round_))
-        ):
-            current[key] = backlog
     return current
 
 
@@ -174,7 +160,7 @@ def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Noti
     others = [
         finding.what
         for finding in still_open
-        if (finding.id, finding.place, finding.node) == (ended.id, ended.place, ended.node)
+        if (finding.place or finding.id, finding.node) == (ended.place or ended.id, ended.node)
         and is_problem(finding)
     ]
     if not others:
@@ -198,91 +184,51 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
 
 
 def _mark_notified(tracked: Tracked, now: float) -> Tracked:
+    subjects = {**tracked.notified_subjects, **dict.fromkeys(tracked.finding.subjects, 0)}
     return replace(
         tracked,
         notified_urgency=max(tracked.notified_urgency, urgency(tracked.finding)),
         notified_at=now,
-        notified_subjects={
-            **tracked.notified_subjects,
-            **dict.fromkeys(tracked.finding.subjects, 0),
-        },
+        notified_as=tracked.finding,
+        notified_subjects=subjects,
         new_subjects=(),
     )
-
-
-def _lasting_backlog(tracked: Tracked, round_: Round) -> Diagnosis | None:
-    """Return an updated backlog finding if growth has stopped but waits are still too long."""
-    finding = tracked.finding
-    queue, activity = round_.queues.get(finding.place), round_.activity.get(finding.place)
-    if finding.id != BACKLOG or not (queue and activity) or activity.is_wait_normal:
-        return None
-    evidence = (
-        f"{finding.place}: it has stopped growing, but {jobs_are(queue.after.waiting)} still "
-        f"waiting, the next one for {lasting(activity.wait)}"
-    )
-    return replace(finding, seen=evidence)
 
 
 def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
     """Return whether a finding stays open only because rounds check a sample of the keys."""
     spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
-    return bool(
-        tracked.notified_urgency and not tracked.consecutive_rounds and spots and spots <= SAMPLED
-    )
+    is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
+    return bool(is_ending and spots and spots <= SAMPLED)
 
 
-def _recovered(tracked: Tracked, round_: Round) -> Recovery | None:
-    """Return the evidence that a finding is over although doctor still reports it, or None."""
-    # A new finding is always sent first: in a busy queue, successes follow every failure at once.
-    recovered = (
-        None
-        if tracked.consecutive_rounds and not tracked.notified_urgency
-        else _recovery(tracked.finding, round_)
-    )
-    return recovered if recovered and round_.at - recovered.seconds <= tracked.seen_at else None
-
-
-def _recovery(finding: Diagnosis, round_: Round) -> Recovery | None:
-    queue = round_.queues.get(finding.place)
-    return recovery(finding.id, queue.history) if queue and queue.history else None
-
-
-def _remark(tracked: Tracked, round_: Round) -> str:
-    """Return the note to send with a finding: it flaps, has spread, or may be over already."""
+def _remark(tracked: Tracked) -> str:
+    """Return the note to send with a finding: it flaps, or has spread."""
     if tracked.ends and not tracked.notified_urgency:
         return FLAPS.format(tracked.hold)
     if tracked.notified_urgency and tracked.new_subjects:
         return ALSO.format(listed(tracked.new_subjects, SUBJECTS_NAMED))
-    recovered = _recovery(tracked.finding, round_)
-    return (
-        MAY_BE_OVER + RECOVERED.format(lasting(recovered.seconds), recovered.jobs)
-        if recovered
-        else ""
-    )
+    return ""
 
 
-def _resolution(
-    tracked: Tracked, round_: Round, recovered: Recovery | None, commands: Commands
-) -> Notice:
+def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
     """Return the notice that a finding has ended, with how it ended and what is left to do."""
-    finding, remains = tracked.finding, Remains()
+    finding, how = tracked.notified_as or tracked.finding, _resolution_note(tracked)
+    end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
     if tracked.toll and is_problem(finding):
-        remains = aftermath.remains(tracked.toll, finding, round_, commands)
-    how = _resolution_note(tracked, recovered)
-    outcome = DOUBTFUL_ENDS.get(how, remains.outcome)
-    note = " ".join(filter(None, (how, remains.note)))
-    return Notice("resolved", round_.at, finding, note, outcome=outcome, retry=remains.retry)
+        return aftermath.with_remains(end, tracked.toll, round_, commands)
+    return end
 
 
-def _resolution_note(tracked: Tracked, recovered: Recovery | None) -> str:
+def _resolution_note(tracked: Tracked) -> str:
     if tracked.is_deleted:
-        return DELETED
+        return notices.DELETED
     if tracked.has_lapsed:
-        return LAPSED
+        return notices.LAPSED
     if tracked.finding.id == "archive" and tracked.finding.now:
-        return SETTLED
-    if recovered:
-        return RECOVERED.format(lasting(recovered.seconds), recovered.jobs)
+        return notices.SETTLED
+    if tracked.finding.id in ("keys.evicted", "keys.flushed"):
+        return notices.STOPPED
     return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
 
 
@@ -296,9 +242,11 @@ def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) 
         for subject, absent in before.notified_subjects.items()
         if before.notified_urgency and absent < FLAPPING_HOLD
     }
-    confirmed = (
-        set(before.finding.subjects if before.consecutive_rounds else ()) - notified_subjects.keys()
-    )
+    if before.notified_urgency and not before.notified_as and finding.id == "jobs.failing":
+        notified_subjects |= dict.fromkeys(finding.subjects, 0)  # 0.3.0 gave it other subjects
+    earlier = before.finding.subjects if before.consecutive_rounds else ()
+    confirmed = {*(finding.subjects if _is_certain(finding, round_) else earlier)}
+    confirmed -= notified_subjects.keys()
     return replace(
         before,
         finding=replace(finding, since=since or round_.at),
@@ -310,14 +258,19 @@ def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) 
         is_cured=False,
         toll=aftermath.with_round(before.toll if before.is_open else None, finding, round_),
         has_lapsed=False,
+        notified_as=before.notified_as or before.finding if before.notified_urgency else None,
         notified_subjects=notified_subjects,
         new_subjects=tuple(subject for subject in finding.subjects if subject in confirmed),
     )
 
 
-def _notice_due(tracked: Tracked, now: float, repeat_seconds: float) -> Kind | None:
-    finding = tracked.finding
-    if tracked.consecutive_rounds < HOLD:
+def _is_certain(finding: Diagnosis, round_: Round) -> bool:
+    return (symptom_of(finding), finding.place) in round_.certain
+
+
+def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind | None:
+    finding, now = tracked.finding, round_.at
+    if tracked.consecutive_rounds < HOLD and not _is_certain(finding, round_):
         return None
     if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
         return "problem" if is_problem(finding) else "risk"
@@ -325,34 +278,21 @@ def _notice_due(tracked: Tracked, now: float, repeat_seconds: float) -> Kind | N
     return "reminder" if is_critical and now - tracked.notified_at >= repeat_seconds else None
 
 
-def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tracked | None:
-    """Update a finding that this round did not detect. Return None to forget it.
-
-    `is_reported` means that doctor still reports it, but only from old jobs.
-    """
+def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
+    """Update a finding that this round did not detect. Return None to forget it."""
+    finding = tracked.finding
     if not tracked.notified_urgency:
-        # Remember it while old jobs may still show it, or they would be sent as a new problem.
-        may_have_traces = is_reported or not round_.rules_out(tracked.finding, tracked.blind_spots)
-        if may_have_traces and tracked.absent >= REMEMBERED:
-            return replace(tracked, ends=0)
         is_remembered = tracked.ends and tracked.absent < REMEMBERED
-        return (
-            replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
-            if is_remembered
-            else None
-        )
-    is_ruled_out = is_reported or round_.rules_out(tracked.finding, tracked.blind_spots)
+        remembered = replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
+        return remembered if is_remembered else None
+    is_ruled_out = round_.rules_out(finding, tracked.blind_spots)
     # after a full check, sampling rounds may confirm the end
     if is_ruled_out and round_.has_all_keys:
         tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
-    queue = round_.queues.get(tracked.finding.place)
-    if queue and tracked.finding.id in DOUBTS and not tracked.is_cured:
-        seconds = round_.at - tracked.seen_at + 1  # 1 s of slack, as rounds vary in length
-        activity = round_.activity.get(tracked.finding.place, QueueActivity())
-        is_cured = shows_cure(
-            tracked.finding.id, queue, activity, round_.workers_of(queue), seconds
-        )
-        tracked = replace(tracked, is_cured=is_reported or is_cured)
+    has_lapsed = tracked.has_lapsed or (symptom_of(finding), finding.place) in round_.lapsed
+    queue = round_.queues.get(finding.place)
+    if queue and finding.id in DOUBTS and not (tracked.is_cured or has_lapsed):
+        tracked = replace(tracked, is_cured=_shows_cure(tracked, queue, round_))
         # While there are jobs to run, wait for their outcome before resolving it.
         has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
         is_ruled_out = is_ruled_out and (tracked.is_cured or not has_work)
@@ -360,7 +300,21 @@ def _after_absence(tracked: Tracked, round_: Round, *, is_reported: bool) -> Tra
         tracked,
         consecutive_rounds=0,
         absent=tracked.absent + is_ruled_out,
-        toll=aftermath.with_round(tracked.toll, tracked.finding, round_),
-        has_lapsed=tracked.has_lapsed
-        or (tracked.finding.id, tracked.finding.place) in round_.lapsed,
+        toll=aftermath.with_round(tracked.toll, finding, round_),
+        has_lapsed=has_lapsed,
     )
+
+
+def _shows_cure(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
+    """Return whether the queue was resumed, or a job was fetched or completed, as is needed."""
+    finding, history = tracked.finding, queue.history or History()
+    activity = round_.activity.get(finding.place, QueueActivity())
+    if DOUBTS[finding.id] == notices.STILL_PAUSED:
+        return not queue.after.is_paused
+    if DOUBTS[finding.id] == notices.NOT_COMPLETED:
+        ends = [round_.at - age for age in history.completions]
+        last = max([activity.total.last_completed or 0, *ends])
+        return bool(activity.recent.completed) or last > (finding.since or 0)
+    seconds = round_.at - tracked.seen_at + 1  # 1 s of slack, as rounds vary in length
+    has_worked = activity.started or (history.last_work is not None and history.last_work < seconds)
+    return bool(has_worked or (finding.id == "workers.none" and round_.workers_of(queue)))

@@ -183,6 +183,12 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     return f"{retry}; {HOLD_THEIR_IDS}" if _has_custom_ids(queue) else retry
 
 
+def promote_advice(queue: QueueSamples, commands: Commands) -> str:
+    """Return how to end the backoff of all jobs, and to leave other delayed jobs alone."""
+    promote = queue_task(commands, "promote", queue.queue, "--where", "attempts > 0")
+    return f"{promote}    then skips the backoff of all jobs that have failed an attempt"
+
+
 HOLD_THEIR_IDS = "while they are kept as failed, an add with their jobId is ignored"
 
 
@@ -429,8 +435,7 @@ def _retrying(
         evidence += f", and its next attempt is in {lasting(worst.due)}"
     do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
     if worst.due is not None:
-        promote = queue_task(commands, "promote", queue.queue, worst.id)
-        do += f"\n{promote}    then skips its backoff"
+        do += f"\n{promote_advice(queue, commands)}"
     yield Diagnosis(
         "jobs.retrying",
         Severity.SERIOUS if all_fail else Severity.MINOR,

@@ -24,7 +24,7 @@ SETTINGS = ("timeout", "bind", "port")
 _STOPPED_WORKERS = {
     "clients.denied",
     *ids_with(Trait.STOPS_WRITES),
-    *(ids_with(Trait.CURED_BY_FETCH) - ids_with(Trait.ONLY_DELAYS)),
+    *(ids_with(Trait.NO_FETCH) - ids_with(Trait.ONLY_DELAYS)),
 }
 
 

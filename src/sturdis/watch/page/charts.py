@@ -1,6 +1,6 @@
 """Charts on one time axis. Shapes stretch with the page; text and lines keep their size."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import NamedTuple
@@ -73,17 +73,11 @@ def chart(
         return height - 1 - round(2 * (height - 4) * value / top) / 2
 
     steps = _steps(axis, points, y)
-    gaps = (
-        pages.band("gap", left, right, 0, height, title="no data")
-        for left, right, value in steps
-        if value is None
-    )
-    shapes = (
-        *gaps,
-        *pages.curve("limit", _steps(axis, limit, y)),
-        *pages.curve("value", steps, height),
-        *_bands(axis, marks, "", 0, height),
-    )
+    gaps = ((left, right) for left, right, value in steps if value is None)
+    shapes = [pages.band("gap", left, right, 0, height, title="no data") for left, right in gaps]
+    shapes += pages.curve("limit", _steps(axis, limit, y))
+    shapes += pages.curve("value", steps, height)
+    shapes += _bands(axis, marks, "", 0, height)
     return _svg(label, height, _stretched(axis, height, shapes))
 
 
@@ -131,30 +125,22 @@ def labels(axis: Axis) -> str:
 
 
 def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) -> Iterable[str]:
-    """Return an SVG rectangle for each mark, but only one for marks that coincide."""
+    """Yield an SVG rectangle for each mark, but only one for marks that coincide."""
     by_position = {
         (min(axis.x(mark.begin), WIDTH - 2), axis.x(mark.end), mark.kind): mark for mark in marks
     }
-    return [
-        pages.band(mark.kind + kind, left, right, top, height, title=_title(mark))
-        for (left, right, _kind), mark in by_position.items()
-    ]
-
-
-def _title(mark: Mark) -> str:
-    times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
-    return ": ".join(filter(None, (mark.place, mark.what, times)))
+    for (left, right, _kind), mark in by_position.items():
+        times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
+        title = ": ".join(filter(None, (mark.place, mark.what, times)))
+        yield pages.band(mark.kind + kind, left, right, top, height, title=title)
 
 
 def _stretched(axis: Axis, height: int, shapes: Iterable[str]) -> str:
     box = f'viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none"'
-    return "".join((f"<svg {box}>", *_grid(axis, height), *shapes, "</svg>"))
-
-
-def _grid(axis: Axis, height: int) -> Iterator[str]:
-    for x in map(axis.x, axis.ticks):
-        yield f'<line class="grid" x1="{x}" x2="{x}" y2="{height}"/>'
-    yield f'<line class="axis" x2="{WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
+    ticks = map(axis.x, axis.ticks)
+    grid = (f'<line class="grid" x1="{x}" x2="{x}" y2="{height}"/>' for x in ticks)
+    base = f'<line class="axis" x2="{WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
+    return "".join((f"<svg {box}>", *grid, base, *shapes, "</svg>"))
 
 
 def _svg(label: str, height: int, inner: str) -> str:

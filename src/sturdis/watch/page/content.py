@@ -9,6 +9,7 @@ from sturdis.doctor.diagnosis import Diagnosis
 from sturdis.errors import OutputError
 from sturdis.pages import text
 from sturdis.units import counted, human_bytes, lasting, listed, shortened
+from sturdis.watch.activity import QueueActivity
 from sturdis.watch.history import DAY, HOUR, WEEK, Figures, History
 from sturdis.watch.notices import is_problem, urgency
 from sturdis.watch.page import charts, findings, jobs
@@ -26,7 +27,7 @@ MAX_LANES = 8
 LATE_SECONDS = 120
 """The page warns of stale data once the last round is two intervals plus this old."""
 
-UNCONFIRMED = "not confirmed by the last round"
+UNCONFIRMED, UNUSUAL = "not confirmed by the last round", "Unusual since the last digest"
 
 
 def _number(value: float) -> str:
@@ -151,12 +152,15 @@ class _Page:
         yield from findings.cards(
             (finding for finding in shown if is_problem(finding)), self._age, self._max_items
         )
-        if risks := [finding for finding in shown if not is_problem(finding)]:
-            names = listed(list(dict.fromkeys(risk.what for risk in risks)), 2)
-            yield "<details>" if self._choice and not self._queue else '<details open="">'
-            yield f"<summary>{counted(len(risks), 'standing risk')}: {text(names)}</summary>"
-            yield from findings.cards(risks, self._age, self._max_items)
-            yield "</details>"
+        risks = [finding for finding in shown if not is_problem(finding)]
+        unusual = [finding for finding in self._view.unusual if self._shows(finding)]
+        for label, group in ((counted(len(risks), "standing risk"), risks), (UNUSUAL, unusual)):
+            if group:
+                names = listed(list(dict.fromkeys(finding.what for finding in group)), 2)
+                yield "<details>" if self._choice and not self._queue else '<details open="">'
+                yield f"<summary>{label}: {text(names)}</summary>"
+                yield from findings.cards(group, self._age, self._max_items)
+                yield "</details>"
         for reason in self._view.unseen:
             yield f'<p class="dim">Not seen: {text(reason)}</p>'
 
@@ -179,12 +183,16 @@ class _Page:
         choice = self._choice
         return Choice(choice.span, queue).link(shortened(queue)) if choice else text(queue)
 
-    def _failed(self, queue: str) -> str:
-        """Return the number of failed jobs that a queue holds, as markup."""
-        count = self._view.counts.get(queue, {}).get("failed")
-        if count is None:
+    def _counts(self, queue: str) -> str:
+        """Return the jobs that a queue holds in each state, as markup."""
+        if (counts := self._view.counts.get(queue)) is None:
             return ""
-        return f'<p class="{"failed" if count else "dim"}">{counted(count, "failed job")}</p>'
+        retrying = self._view.activity.get(queue, QueueActivity()).retrying
+        states = [f"{counts.get(key, 0):,}\xa0{key}" for key in ("waiting", "active", "delayed")]
+        states[-1] += f", {retrying:,} of them retrying" if retrying else ""
+        failed = counts.get("failed", 0)
+        kept = f'<p class="{"failed" if failed else "dim"}">{counted(failed, "failed job")}</p>'
+        return f'<p class="dim">{" · ".join(states)}</p>{kept}'
 
     def _age(self, finding: Diagnosis) -> str:
         if finding in self._view.unconfirmed:
@@ -217,7 +225,7 @@ class _Page:
             yield charts.timeline(axis, lanes)
             yield "" if self._history else charts.labels(axis)
         if self._queue:
-            yield self._failed(self._queue)
+            yield self._counts(self._queue)
             yield from self._figures(self._queue, 70)
         value, limit = "unknown", ""
         if memory:
@@ -266,7 +274,9 @@ class _Page:
             ordered = [name for name in ordered if choice.find.casefold() in name.casefold()]
         skip = choice.skip if choice and choice.skip < len(ordered) else 0
         for number, name in enumerate(ordered[skip:][: self._max_items]):
-            yield f'<div class="queue"><div><h3>{self._link(name)}</h3>'
+            # A phone folds a healthy queue to its counts; the link opens the rest.
+            folded = " folded" if choice and name not in self._findings_by_queue else ""
+            yield f'<div class="queue{folded}"><div><h3>{self._link(name)}</h3>'
             for finding in self._findings_by_queue.get(name, ())[:2]:
                 what = (
                     f"{finding.what} ({UNCONFIRMED})"
@@ -275,7 +285,7 @@ class _Page:
                 )
                 rank = "minor" if finding in view.unconfirmed else finding.severity.value
                 yield f'<span class="tag {rank}">{text(what)}</span>'
-            yield f"{self._failed(name)}</div>"
+            yield f"{self._counts(name)}</div>"
             yield from self._figures(name, 34 if number < CHARTED else 0)
             yield "</div>"
         if not ordered:
@@ -321,11 +331,16 @@ def _section(title: str, body: Iterable[str], beside: str = "") -> list[str]:
     return [f'<section><div class="bar"><h2>{text(title)}</h2>{beside}</div>', *body, "</section>"]
 
 
+def is_stale(view: View, now: float) -> bool:
+    """Return whether the rounds have stopped."""
+    return view.at is not None and now - view.at > 2 * view.every + LATE_SECONDS
+
+
 def _verdict(view: View, now: float) -> tuple[str, str]:
     """Return the CSS class and the text of the headline."""
     if view.at is None:
         return "minor", "The first round is running"
-    if now - view.at > 2 * view.every + LATE_SECONDS:
+    if is_stale(view, now):
         return "serious", f"No round has ended for {lasting(now - view.at)}"
     if problems := [finding for finding in view.findings if is_problem(finding)]:
         rank = max(problems, key=urgency).severity.value

@@ -40,11 +40,8 @@ def cards(
     for finding in findings:
         groups.setdefault((finding.id, finding.severity, finding.what), []).append(finding)
     for first, *others in groups.values():
-        places = [
-            shortened(place)
-            for finding in (first, *others)
-            if (place := finding.place or finding.node)
-        ]
+        named = (finding.place or finding.node for finding in (first, *others))
+        places = [shortened(place) for place in named if place]
         title = f"{first.what}: {listed(places, 3)}" if places else first.what
         rank = first.severity.value
         yield f'<article class="{rank}"><div class="bar"><h3>{text(title)}</h3><small>'
@@ -53,10 +50,8 @@ def cards(
         if others:
             yield f"<details><summary>{len(others):,} more</summary>"
             for finding in others[:limit]:
-                yield (
-                    f"<h3>{text(finding.place or finding.node)} <small>"
-                    f"{text(note(finding))}</small></h3>"
-                )
+                place = text(finding.place or finding.node)
+                yield f"<h3>{place} <small>{text(note(finding))}</small></h3>"
                 yield _explained(finding)
             if limit and others[limit:]:
                 yield '<p class="dim">For any other queue, open it in the list below.</p>'

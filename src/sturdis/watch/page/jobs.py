@@ -29,10 +29,9 @@ def names(
     rows = []
     for queue, name, jobs in entries[:max_rows]:
         title = "(name not known)" if name == UNNAMED else shortened(name)
-        subject = _subject(title, link(queue), "failing" if jobs.is_failing else "")
-        rows.append((subject, *_counts(jobs), _span(jobs.wait), _span(jobs.duration)))
-    head = "job name", "done", "failed", "usual wait", "usual run"
-    return [*_table(head, rows, len(entries))]
+        cells = _first_cells(title, link(queue), "failing" if jobs.is_failing else "", jobs)
+        rows.append((*cells, _span(jobs.wait), _span(jobs.duration)))
+    return [*_table(("job name", "done", "failed", "usual wait", "usual run"), rows, len(entries))]
 
 
 def schedulers(
@@ -43,12 +42,12 @@ def schedulers(
     entries.sort(key=lambda entry: (not _trouble(entry[1], now), entry[1].next_run or 0))
     rows = []
     for queue, scheduler in entries[:max_rows]:
-        subject = _subject(scheduler.title, link(queue), _trouble(scheduler, now))
+        cells = _first_cells(scheduler.title, link(queue), _trouble(scheduler, now), scheduler.jobs)
         last = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
         upcoming = _time(scheduler.next_run, now) if scheduler.next_run else "none"
         if scheduler.next_run and 0 <= now - scheduler.next_run <= LATE_SECONDS:
             upcoming = "now"
-        rows.append((subject, *_counts(scheduler.jobs), last, upcoming))
+        rows.append((*cells, last, upcoming))
     return [*_table(("scheduler", "done", "failed", "last run", "next run"), rows, len(entries))]
 
 
@@ -60,13 +59,9 @@ def _trouble(scheduler: SchedulerFigures, now: float) -> str:
     return "late" if now - scheduler.next_run > LATE_SECONDS else ""
 
 
-def _subject(title: str, queue: str, trouble: str) -> str:
+def _first_cells(title: str, queue: str, trouble: str, jobs: JobFigures) -> tuple[str, str, str]:
     tag = f' <span class="tag serious">{trouble}</span>' if trouble else ""
-    return f"{text(title)}{tag} <small>{queue}</small>"
-
-
-def _counts(jobs: JobFigures) -> tuple[str, str]:
-    return f"{jobs.completed:,}", f"{jobs.failed:,}"
+    return f"{text(title)}{tag} <small>{queue}</small>", f"{jobs.completed:,}", f"{jobs.failed:,}"
 
 
 def _span(seconds: float | None) -> str:

@@ -6,19 +6,8 @@ from dataclasses import replace
 from sturdis.bullmq.queues import RECENT_SECONDS, unfinished
 from sturdis.errors import OutputError
 from sturdis.metrics import archive, server
-from sturdis.metrics.samples import (
-    DEAD_SCHEDULERS,
-    LEFT_OUT,
-    MOST_QUEUES,
-    QUEUE,
-    RECENT,
-    SEARCHED,
-    STUCK_PARENTS,
-    UNSEARCHED,
-    Metric,
-    Sample,
-    state_samples,
-)
+from sturdis.metrics import samples as exporter
+from sturdis.metrics.samples import DEAD_SCHEDULERS, QUEUE, RECENT, STUCK_PARENTS, Metric, Sample
 from sturdis.watch.history import History
 from sturdis.watch.run import View
 
@@ -58,16 +47,12 @@ def samples(view: View, history: History) -> Iterator[Sample]:
         location = finding.prefix or "", finding.queue, db, finding.node
         series.append(FINDING(1, finding.id, finding.severity.value, *location))
     yield from dict.fromkeys(series)
-    yield from _of_server(view)
-    yield from _of_archive(view)
-    yield from _of_queues(view, history, view.at)
-
-
-def _of_server(view: View) -> Iterator[Sample]:
     if (info := view.gauges.info) is not None:
         yield from server.samples(info, databases=1)  # the `databases` setting is unknown
     elif view.gauges.is_up is not None:
         yield server.UP(int(view.gauges.is_up))
+    yield from _of_archive(view)
+    yield from _of_queues(view, history, view.at)
 
 
 def _of_archive(view: View) -> Iterator[Sample]:
@@ -86,14 +71,15 @@ def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
     # Queue metrics have no `db` label. If a name is in several databases, the target's wins.
     own_last = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
     unique = {snapshot.queue.base: snapshot for snapshot in own_last}.values()
-    served = sorted(unique, key=lambda snapshot: -unfinished(snapshot.counts))[:MOST_QUEUES]
+    busiest = sorted(unique, key=lambda snapshot: -unfinished(snapshot.counts))
+    served = busiest[: exporter.MOST_QUEUES]
     try:
         finished = history.finished(at - RECENT_SECONDS)
     except OutputError:  # the watcher warns of it
         finished = {}
     for snapshot in sorted(served, key=lambda snapshot: snapshot.queue.base):
         name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)
-        yield from state_samples(snapshot, int(1000 * at))
+        yield from exporter.state_samples(snapshot, int(1000 * at))
         if counts := finished.get(name):
             yield FINISHED(counts[0], *labels, "completed")
             yield FINISHED(counts[1], *labels, "failed")
@@ -105,6 +91,6 @@ def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
             yield WORKERS(workers, *labels)
     if coverage := view.coverage:
         unsearched = max(0, coverage.keys - coverage.keys_searched)
-        yield LEFT_OUT(len(view.snapshots) - len(served) + coverage.unread)
-        yield SEARCHED(int(not unsearched and not coverage.lacks_nodes))
-        yield UNSEARCHED(unsearched)
+        yield exporter.LEFT_OUT(len(view.snapshots) - len(served) + coverage.unread)
+        yield exporter.SEARCHED(int(not unsearched and not coverage.lacks_nodes))
+        yield exporter.UNSEARCHED(unsearched)

@@ -85,6 +85,7 @@ def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
 
 class _Server(MetricsServer):
     request_queue_size = 64
+    open_paths = ("/healthz",)
 
     def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
         super().__init__(listener, lambda: metrics.samples(watcher.view, watcher.history))
@@ -107,6 +108,10 @@ class _Server(MetricsServer):
         return None
 
     def respond(self, path: str, query: str, /) -> Response:
+        if path in self.open_paths:  # anybody may ask, so the answer has no data
+            is_stuck = content.is_stale(self._watcher.view, time.time())
+            status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
+            return Response(status, f"{status.phrase}\n".encode())
         return self._renderer.submit(self._render, path, query).result()
 
     def _render(self, path: str, query: str) -> Response:

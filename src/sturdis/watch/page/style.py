@@ -57,6 +57,7 @@ svg text.name { fill: var(--ink); font-size: 12px; } footer { margin: 1.5rem 0; 
 @media (max-width: 36rem) { .queue { grid-template-columns: 1fr 1fr; } dl { display: block; }
   .jobs { font-size: 13px; } .jobs small { display: block; margin: 0; }
   .jobs .n { width: auto; padding-left: .5rem; } .jobs td:first-child { padding-right: 0; }
+  .folded figure { display: none; } .folded p { display: inline; margin-right: .6rem; }
   text.odd { display: none; } input { font-size: 16px; } }
 """
 )
