@@ -1,4 +1,4 @@
-"""`python -m bench.watch [healthy|busy|cost|memory|rounds [N]]`: what `watch` costs.
+"""`python -m bench.watch [PART]`: how well `watch` tells incidents, and what it costs.
 
 The server's cost is its processor time from INFO cpu during a round. Memory is the peak resident
 size of the real command.
@@ -16,17 +16,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from record.watch import EXPECTED, watching
+from tests.support import SUPPORT
 from tests.support.servers import wait_until
 from tests.support.watching import fill, hook, idle, run_jobs, waiting
+from tests.watch.weeks import score
+from tests.watch.weeks.applications import APPLICATIONS
 
 from bench import bare, scrape
-from bench.figures import at_most
+from bench.figures import at_least, at_most
 from sturdis.local import binaries, ports
+from sturdis.redis.bounded import BoundedSocket
 from sturdis.redis.client import Link
 from sturdis.target import TargetRequest
 from sturdis.watch.history import DAY, HOUR, STEPS, WEEK, Figures, History, Memory
 from sturdis.watch.reasons import TURN_ROUNDS
-from sturdis.watch.run import EVERY, Settings, Watcher
+from sturdis.watch.run import EVERY, Settings, View, Watcher
 
 JOBS, QUEUES = 200_000, 10
 PAIRS = 10
@@ -36,6 +41,9 @@ NOISE_PERCENT = 10
 
 MANY_QUEUES, MEGABYTES = 1_000, 100
 HISTORY_MEGABYTES = 40
+
+FIRST_SEED, SEEDS = 101, 4
+APPLICATION_EVERY = 3
 
 HEALTHY_QUEUES = 12
 JOBS_A_SECOND, BUSY_SECONDS, BUSY_PERCENT = 1_000, 20, 3
@@ -107,6 +115,40 @@ def healthy(path: str) -> bool:
     kept = at_most(f"a usual round of {name}", statistics.median(counts), goal, "commands")
     mean = f"the mean, with the {max(counts):,} of the round that examines all"
     return kept & at_most(mean, statistics.mean(counts), goal, "commands")
+
+
+def weeks(_path: str, seeds: int = SEEDS) -> bool:
+    """Score the alarms of generated weeks, with seeds that the rules were not tuned on."""
+    kept = True
+    for application in APPLICATIONS:
+        figures = score.figures(score.trials(application, range(FIRST_SEED, FIRST_SEED + seeds)))
+        print(f"watch: {application}: {figures.digest_entries_a_day:.1f} lines of digest a day")
+        kept &= at_most("false alarms in the first week", figures.first_week, 1, "")
+        kept &= at_most("false alarms in a later week", figures.later_weeks, 1, "")
+        kept &= at_least("told, of those that harm 20 jobs", figures.told_percent, 95, "%")
+        kept &= at_most("median delay where all stops or fails", figures.total_delay, 5, "min")
+        kept &= at_most("median delay of the others", figures.other_delay, 30, "min")
+        kept &= at_most("alarms for 100 incidents", 100 * figures.alarms_each, 110, "")
+    return kept
+
+
+def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
+    """Count the commands beside a real application, from one examination of all to the next."""
+    totals, stop = [], threading.Event()
+
+    def count(view: View) -> None:
+        assert not [notice for notice in view.told if notice.kind != "digest"], view.told
+        totals.append((view.commands, BoundedSocket.replies))
+        if len(totals) > TURN_ROUNDS:
+            stop.set()
+
+    with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
+        watcher.run(stop, count)
+    name = f"{len(watcher.view.queues)} busy queues"
+    counts = [commands for commands, _total in totals[1:]]
+    with_polls = (totals[-1][1] - totals[0][1]) / TURN_ROUNDS
+    print(f"watch: {name}: {with_polls:.0f} commands a round on average, with all reads between")
+    return at_most(f"a usual round of {name}", statistics.median(counts), 200, "commands")
 
 
 def busy(path: str) -> bool:
@@ -243,7 +285,7 @@ def rounds(path: str, wanted: int = SOME_ROUNDS) -> bool:
     return at_most(f"memory over {wanted:,} rounds", peak, MEGABYTES, "MB")
 
 
-PARTS = {"healthy": healthy, "busy": busy, "cost": cost, "memory": memory, "rounds": rounds}
+PARTS = {part.__name__: part for part in (weeks, application, healthy, busy, cost, memory, rounds)}
 
 
 def run(part: str = "", *numbers: str) -> bool:
