@@ -40,9 +40,10 @@ def plan_incidents(make, jobs):
         error = random.choice([BUG, USUAL_ERRORS[0]])
         if rare := [job for job in candidates if job.period >= DAY and job.scheduler == job.name]:
             name = random.choice(sorted({job.name for job in rare}))
-            at = random.choice([job.due for job in rare if job.name == name])
+            run = random.choice([job for job in rare if job.name == name])
             kind = random.choice(["rare job fails", "rare job fails", "rare job missed"])
-            yield Incident(kind, at - 1, at + 2 * HOUR, name, error)
+            if not run.error:  # otherwise it fails in the healthy weeks too
+                yield Incident(kind, run.due - 1, run.due + 2 * HOUR, name, error)
         elif candidates:
             kind = random.choice(ANYWHERE + ["name fails"] * 4 * (len(names) > 1))
             name = random.choice(names[1:]) if kind == "name fails" else ""
