@@ -98,7 +98,7 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
             printed = ""
             for line in watcher.stdout:
                 printed += line
-                if f"'bull:{TEXT}' --signature" in line:
+                if re.search(rf"queues retry [^\n]*'bull:{TEXT}'", line):
                     break
             address = re.search(r"the page is at (\S+),", printed)[1]
             with urllib.request.urlopen(address) as answer:
