@@ -53,8 +53,9 @@ class Digest(Struct):
         for finding in unusual:
             if len(self.unusual) < MAX_UNUSUAL or key_of(finding) in self.unusual:
                 fact = finding.seen.removeprefix(f"{finding.place}: ")
-                seen = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
-                self.unusual[key_of(finding)] = replace(finding, severity=Severity.MINOR, seen=seen)
+                dated_fact = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
+                entry = replace(finding, severity=Severity.MINOR, seen=dated_fact)
+                self.unusual[key_of(finding)] = entry
         for place, activity in round_.activity.items():
             counts = figures[place] if place in figures and not activity.is_complete else None
             failed = max(activity.recent.failed, counts.failed if counts else 0)

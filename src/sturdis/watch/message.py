@@ -198,11 +198,11 @@ def _digest_lines(entries: Group, detail: _Detail) -> Iterator[str]:
     for notice in entries:
         by_id.setdefault(notice.finding.id, []).append(notice.finding)
     for name, findings in by_id.items():
-        shown = findings if detail is _Detail.FULL else findings[:QUEUES_SHOWN]
-        for finding in shown:
+        in_full = findings if detail is _Detail.FULL else findings[:QUEUES_SHOWN]
+        for finding in in_full:
             fact = _clipped(finding.seen.removeprefix(f"{finding.place}: "), "; ")
             yield ": ".join(filter(None, (finding.place, finding.what, f"{fact} [{name}]")))
-        if others := [finding.place or finding.node for finding in findings[len(shown) :]]:
+        if others := [finding.place or finding.node for finding in findings[len(in_full) :]]:
             yield f"Likewise: {listed(others, QUEUES_SHOWN)}"
 
 
@@ -231,26 +231,26 @@ def _status(group: Group, detail: _Detail) -> str:
 def _explanation(group: Group, detail: _Detail) -> Iterator[str]:
     first, is_full = group[0], detail is _Detail.FULL
     is_end = first.kind == "resolved"
-    shown = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
+    named = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
     facts = []
-    for notice in shown:
+    for notice in named:
         place = f"{notice.finding.place}: "
         fact = notice.note and place + notice.note if is_end else notice.finding.seen
         fact = fact if group[1:] else fact.removeprefix(place)
         facts.append(fact if is_full or is_end else _clipped(fact, "; "))
-    which = f", for the first {len(shown)}" if group[len(shown) :] else ""
+    which = f", for the first {len(named)}" if group[len(named) :] else ""
     yield ("" if is_end else f"Seen{which}: ") + "\n".join(filter(None, facts))
     if detail >= _Detail.SHORT and not is_end:
         yield f"Why: {first.finding.why if is_full else _clipped(first.finding.why, '. ', '; ')}"
     # Each queue needs its own command to get its jobs back. Other advice differs only in the
     # queue's name, so one example is enough.
-    remedies = [*dict.fromkeys(notice.retry if is_end else notice.finding.do for notice in shown)]
+    remedies = [*dict.fromkeys(notice.retry if is_end else notice.finding.do for notice in named)]
     if remedies[1:] and not (is_end or first.kind == "event"):
         remedies, which = remedies[:1], ", for the first"
     advice = "\n".join(map(commands_last, _without_repeats([*filter(None, remedies)])))
     if advice and detail >= _Detail.ADVICE:
         yield f"Do{which}: " + (advice if is_full else "\n".join(map(_gist, advice.split("\n"))))
-    if which and any(map(_brings_jobs_back, group[len(shown) :])):
+    if which and any(map(_brings_jobs_back, group[len(named) :])):
         yield "With --json or --listen, watch shows the commands for the other queues."
     yield "" if is_end else first.note
 
