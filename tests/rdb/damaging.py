@@ -38,17 +38,17 @@ def mapped(data: bytes) -> mmap.mmap:
 
 
 Place = tuple[int | None, bytes]
-"""The database, None where it is uncertain; and the key."""
+"""The database, None where it is unknown; and the key."""
 
 
 def records(data: bytes) -> dict[Place, tuple[int, bytes]]:
-    """Return the offset and the bytes of each record that is kept."""
+    """Return the offset and the bytes of each record that is kept, or lacks only its database."""
+    found = salvage(data)
+    runs = [(run.database, run) for run in found.runs]
+    runs += [(None, run) for stretch in found.unplaced for run in stretch.runs]
     return {
-        (run.database if run.certain else None, record.key): (
-            record.start,
-            data[record.start : record.end],
-        )
-        for run in salvage(data).runs
+        (database, record.key): (record.start, data[record.start : record.end])
+        for database, run in runs
         for record in databases.keys(data, run)
         if record.key is not None
     }

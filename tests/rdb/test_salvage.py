@@ -1,14 +1,14 @@
 """Records around damage are kept as they were; none is invented, and a server loads them."""
 
-import itertools
 import re
 from collections import Counter
 
 import pytest
 
 from sturdis.rdb import checksum, writer
+from sturdis.rdb.placement import Evidence
 from sturdis.rdb.records import STRING, read
-from sturdis.rdb.salvage import salvage
+from sturdis.rdb.salvage import placed, salvage
 from tests.rdb import bases
 from tests.rdb.damaging import KINDS, PAGE, SECTOR, dice, records, untrue
 from tests.support.rdb_samples import COMMANDS, ONE
@@ -23,6 +23,9 @@ EXPIRY_BYTES = 9
 """With its opcode, before the type of a key."""
 
 HASH_LISTPACK, ZSET_LISTPACK, HASH_WITH_EXPIRIES = 16, 17, 24
+
+MODULE = 7
+"""Its data is opaque, so damage inside it cannot be seen."""
 
 
 def _moved(data: bytes, by: int) -> bytes:
@@ -61,39 +64,103 @@ def test_undamaged_records_are_kept_as_they_were(server, kind, tell):
     assert kept >= 0.95 * intact  # which records are beside damage is new each time
 
 
-def _hashes_with_expiring_fields(data: bytes) -> list[tuple[int, int]]:
-    """Return where those begin and end that are too large for a listpack."""
-    found = records(data).values()
-    return [(at, at + len(text)) for at, text in found if text[0] == HASH_WITH_EXPIRIES]
+def _overwritten(data: bytes, offset: int, size: int, content) -> bytes:
+    """Return a file in which the page or sector around an offset is replaced."""
+    at = offset - offset % size
+    return data[:at] + content(len(data[at : at + size])) + data[at + size :]
+
+
+def _large_values(data: bytes) -> dict[bytes, range]:
+    """Return where the largest record of each type is. A type is its first byte and its name."""
+    by_size = sorted(records(data).items(), key=lambda item: len(item[1][1]))
+    return {
+        text[:1] + (b"" if key.startswith(b"bull:") else key): range(at, at + len(text))
+        for (_database, key), (at, text) in by_size
+        if len(text) > 2 * SECTOR and read(data, at).kind != MODULE
+    }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_server_loads_the_salvaged_rdb(server):
     base = bases.write(server)
-    # If the page in which a database begins is lost, its keys are taken for the one before.
-    begins = {found.start() // PAGE for found in re.finditer(rb"\xfe.\xfb", base.data, re.DOTALL)}
-    avoided = {*begins, *(page + 1 for page in begins)}
-    for start, end in _hashes_with_expiring_fields(base.data):  # see the next test
-        avoided.update(range(start // PAGE, end // PAGE + 1))
-    at = PAGE * next(page for page in itertools.count(5) if page not in avoided)
-    damaged = base.data[:at] + dice(4).randbytes(PAGE) + base.data[at + PAGE :]
-    found = salvage(damaged)
-    loaded = bases.load(server, b"".join(writer.write(damaged, found)))
-    if _hashes_with_expiring_fields(base.data):  # damage some pages before one can do that too
-        loaded = {key: digest for key, digest in loaded.items() if not key[1].startswith(b"many-")}
-    assert loaded.items() <= base.digests.items()
-    assert len(loaded) > 0.8 * len(base.digests)
+    large = _large_values(base.data)
+    assert {b"list:many", b"set:many", b"sorted:many", b"hash:many"} <= {name[1:] for name in large}
+    offsets = [5 * PAGE, *(span[len(span) // 2] for span in large.values())]
+    for offset in offsets:
+        damaged = _overwritten(base.data, offset, PAGE, dice(4).randbytes)
+        loaded = bases.load(server, b"".join(writer.write(damaged, salvage(damaged))))
+        assert loaded.items() <= base.digests.items(), offset
+        assert len(loaded) > 0.8 * len(base.digests), offset
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(raises=AssertionError, reason="a known limit: docs/repair.md#what-it-cannot-do")
-@pytest.mark.parametrize("server", [one for one in SERVERS if one.id == "redis-8.0"])
-def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server):
+@pytest.mark.parametrize("server", NEWEST)
+def test_damage_anywhere_in_a_large_value_invents_and_moves_no_key(server):
     data = bases.write(server).data
-    (start, _end), *_others = _hashes_with_expiring_fields(data)
-    damaged = data[:start] + b"\xff" * SECTOR + data[start + SECTOR :]
-    assert {key for _database, key in records(damaged)} <= {key for _db, key in records(data)}
+    truth, rnd = records(data), dice("large values")
+    starts_of_databases = [found.start() for found in re.finditer(rb"\xfe[\0\1\3]\xfb", data)]
+    ends = [offset for span in _large_values(data).values() for offset in (span[0], span[-1])]
+    for offset in (*starts_of_databases, *ends):
+        size, content = rnd.choice((PAGE, SECTOR)), rnd.choice((bytes, rnd.randbytes))
+        damaged = _overwritten(data, offset, size, content)
+        assert not untrue(records(damaged), truth), (offset, size, content)
+
+
+def _with_expiring_fields(server, folder, seed, *, jobs):
+    """Return an RDB with a large hash whose fields partly expire, and strings named like them."""
+    rnd = dice(seed)
+    with start_server(folder, server=server) as one:
+        for number in range(jobs):
+            one.call("HSET", f"bull:mails:{number}", "data", rnd.randbytes(60).hex())
+        for number in range(1000):
+            one.call("HSET", "tokens", f"user:{number}", rnd.randbytes(20).hex())
+        for number in rnd.sample(range(1000), rnd.choice((1, 2, 40))):
+            one.call("HPEXPIRE", "tokens", 10**9 + rnd.randrange(6), "FIELDS", 1, f"user:{number}")
+        for number in range(0, 1000, 20):
+            one.call("SET", f"user:{number}", f"profile {number}")
+        one.call("SAVE")
+    data = (folder / "dump.rdb").read_bytes()
+    at, text = records(data)[0, b"tokens"]
+    assert text[0] == HASH_WITH_EXPIRIES
+    return data, range(at, at + len(text))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", NEWEST)
+@pytest.mark.parametrize("seed", range(3))
+def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_path):
+    data, span = _with_expiring_fields(server, tmp_path, seed, jobs=300)
+    truth, rnd = records(data), dice(seed)
+    for offset in (span[0], *rnd.sample(span, 4)):
+        size, content = rnd.choice((PAGE, SECTOR)), rnd.choice((bytes, rnd.randbytes))
+        damaged = _overwritten(data, offset, size, content)
+        found = records(damaged)
+        assert not untrue(found, truth), (offset, size, content)
+        assert len(found) > 0.85 * len(truth), (offset, size, content)
+    assert salvage(_overwritten(data, span[PAGE], SECTOR, bytes)).possible_fields > 500
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", NEWEST)
+def test_fields_after_a_damaged_field_count_do_not_become_keys(server, tmp_path):
+    data, span = _with_expiring_fields(server, tmp_path, "count", jobs=300)
+    count = span[0] + len(b"\x18\x06tokens") + 8  # after the earliest expiry
+    assert data[count : count + 2] == (1 << 14 | 1000).to_bytes(2)
+    damaged = data[:count] + (1 << 14 | 900).to_bytes(2) + data[count + 2 :]
+    assert records(damaged).keys() <= records(data).keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", NEWEST)
+def test_key_count_limits_how_many_strings_may_be_fields(server, tmp_path):
+    with start_server(tmp_path, server=server) as one:
+        one.call_all([("SET", f"cache:{number}", "text") for number in range(3000)])
+        one.call("SAVE")
+    damaged = _overwritten((tmp_path / "dump.rdb").read_bytes(), PAGE, SECTOR, bytes)
+    found = salvage(damaged)
+    assert 0 < found.possible_fields < 100
+    assert found.kept.total() > 2850
 
 
 @pytest.mark.slow
@@ -249,7 +316,7 @@ def test_truncated_file_keeps_earlier_keys(server):
 @pytest.mark.parametrize("server", ONE)
 def test_rdb_without_its_first_page_gets_a_loadable_version(server):
     data = bytes(PAGE) + bases.write(server).jobs[PAGE:]
-    found = salvage(data)
+    found = placed(data, salvage(data), Evidence({}, stated=0))
     written = b"".join(writer.write(data, found))
     assert checksum.verify(written).intact
     assert len(bases.load(server, written)) > 0

@@ -52,6 +52,30 @@ def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("cache",))
 
 
+@embedded
+@pytest.mark.slow
+def test_keys_whose_database_is_lost_are_counted_until_the_user_specifies_it(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
+        writes = [("HSET", f"cart:{number}", "items", "[]") for number in range(200)]
+        server.call_all([("SELECT", 3), *writes])
+        server.call("BGREWRITEAOF")
+        wait_until(lambda: not (data / BASE).exists(), "a new base")
+    (base,) = (data / PARTS).glob("*.rdb")
+    base.write_bytes(bytes(SECTOR) + base.read_bytes()[SECTOR:])
+
+    plan = json.loads(sturdis("repair", str(data), "--dry-run", "--json").stdout)
+    readable = plan["lost"]["keys_without_database"]
+    assert (readable > 180, plan["keys"]["repaired"]) == (True, {})
+    text = sturdis("repair", str(data), "--dry-run").stdout
+    assert f"{readable} readable keys" in text
+    assert "--assume-database" in text
+
+    assert sturdis("repair", str(data), "--assume-database", "3", "--yes").returncode == 0
+    with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
+        assert server.call_all([("DBSIZE",), ("SELECT", 3), ("DBSIZE",)])[::2] == (0, readable)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
 def test_every_command_after_damage_is_kept(row, tmp_path):

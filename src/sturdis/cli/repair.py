@@ -134,6 +134,16 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
     if keys := sum(losses.keys.values()):
         names = f", such as {', '.join(losses.names[:SHOWN])}" if losses.names else ""
         yield _line("lost", f"{keys} of the keys in the base{names}")
+    if losses.possible_fields:
+        records = units.counted(losses.possible_fields, "record")
+        yield _line(
+            "left out", f"{records} of the base: possibly fields of a damaged hash, not keys"
+        )
+    if losses.unplaced:
+        unplaced = units.counted(losses.unplaced, "readable key")
+        yield _line("left out", f"{unplaced} of the base: the damage hides the database number")
+        yield _more("If you know the database, add --assume-database NUMBER.")
+        yield _more("Applications use database 0 unless their Redis URL or options select another.")
 
 
 def _file_lines(file: "FilePlan") -> Iterator[str]:
@@ -253,6 +263,8 @@ def result_values(repaired: "Repaired") -> dict[str, object]:
             "jobs": plan.losses.jobs,
             "keys_of_base": plan.losses.keys,
             "names": list(plan.losses.names),
+            "possible_hash_fields": plan.losses.possible_fields,
+            "keys_without_database": plan.losses.unplaced,
         },
     }
 
@@ -288,6 +300,13 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
     metavar="DIR",
     help="Where to back up the folder first (default: DIR.before-repair-TIME).",
 )
+@click.option(
+    "--assume-database",
+    type=click.IntRange(min=0),
+    metavar="NUMBER",
+    help="Put keys into this database if the damaged files no longer show where they were "
+    "(default: leave them out).",
+)
 @json_option
 @click.argument("data", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
@@ -300,6 +319,7 @@ def command(
     undo: bool,
     server: str | None,
     keep: Path | None,
+    assume_database: int | None,
 ) -> None:
     """Repair a damaged append-only file.
 
@@ -312,9 +332,12 @@ def command(
         return
     from sturdis.repair import run
 
+    database = None if assume_database is None else str(assume_database)
+    options = {"--server": server, "--keep": str(keep or ""), "--assume-database": database}
+    typed = option_words(options)
+
     def agree(plan: "Plan") -> bool:
         output.text(plan_text(plan), err=True)
-        typed = option_words({"--server": server, "--keep": str(keep or "")})
         do = PLAIN.sturdis("repair", str(data), *typed, "--yes")
         cli_output.ask("Repair it?", yes=yes, refused="nothing was changed", do=do)
         return True
@@ -326,6 +349,7 @@ def command(
         server=server,
         keep=keep,
         tell=show_copying,
+        assume_database=assume_database,
     )
     _end_progress()
     if output.json:

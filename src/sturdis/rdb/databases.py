@@ -1,7 +1,7 @@
-"""Which database the keys of a damaged RDB belong to.
+"""Groups the records of a damaged RDB by the SELECTDB opcode that precedes them.
 
-Only a SELECTDB opcode says so, and damage may have taken one. The number of keys that RESIZEDB
-announced, and the order of the databases in the file, settle most cases.
+Damage may hide such an opcode, so the keys after a gap may belong to a later database. This module
+says where that is impossible. `placement` decides the rest.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -17,7 +17,7 @@ class Run:
 
     database: int
     certain: bool
-    """Whether the keys surely belong to that database. Otherwise it is the best guess."""
+    """Whether the structure of the file alone proves that the keys belong to that database."""
     start: int
     end: int
     keys: int
@@ -71,17 +71,17 @@ class _OpenRun:
     expiring: int = 0
 
 
-_TYPICAL_BYTES = 1024
-"""Larger records count as this large when the size of missing ones is estimated."""
+SMALLEST_RECORD = 6
+"""The bytes of a string with a very short key and value. It bounds the keys that a gap can hide."""
 
 
 class Database:
-    """Collects the records behind a SELECTDB opcode.
+    """Collects the records after a SELECTDB opcode.
 
     Args:
         number: The database it names.
-        start: The offset behind it.
-        certain: False if the opcode was damaged and the number is a guess.
+        start: The offset after it.
+        certain: False for the records before the first readable SELECTDB.
     """
 
     def __init__(self, number: int, start: int, *, certain: bool) -> None:
@@ -89,10 +89,14 @@ class Database:
         self.announced = 0
         """Number of keys by RESIZEDB; 0 if that was not read."""
         self.keys = 0
+        self.most_hidden_keys = 0
+        """How many keys would fit into the gaps so far."""
+        self.is_out_of_order = False
+        """Whether its SELECTDB breaks the ascending order, and so may come from a stale page."""
         self._start = start
-        self._certain = certain
-        self._bytes = 0
+        self._is_selected = certain
         self._runs: list[_OpenRun] = []
+        self._first_after_gap: int | None = None
         self._first_doubtful: int | None = None
         """Index of the first run that may belong to a later database."""
 
@@ -110,32 +114,34 @@ class Database:
             self.keys += 1
             run.keys += 1
             run.expiring += record.expires
-            self._bytes += min(record.end - record.start, _TYPICAL_BYTES)
 
     def add_gap(self, size: int) -> None:
         """Record `size` unreadable bytes.
 
-        If they could hold all remaining keys of this database, they may also hide a SELECTDB.
+        If the gaps could hold all remaining keys of this database, they may also hide a SELECTDB.
         """
-        missing = self.announced - self.keys
-        average = self._bytes / self.keys if self.keys else 0
-        if self._first_doubtful is None and missing * average < 2 * size:
+        self.most_hidden_keys += size // SMALLEST_RECORD
+        if self._first_after_gap is None:
+            self._first_after_gap = len(self._runs)
+        may_end_here = self.keys + self.most_hidden_keys >= self.announced
+        if self._first_doubtful is None and may_end_here:
             self._first_doubtful = len(self._runs)
 
     def runs(self, following: int | None) -> Iterator[Run]:
-        """Yield the runs with the database that each belongs to.
+        """Yield the runs between the gaps. Those that may belong elsewhere are not `certain`.
 
         Args:
             following: The database that the next SELECTDB names, if there is one.
         """
-        keys = 0
+        first_doubtful = self._first_doubtful_run(following)
         for index, run in enumerate(self._runs):
-            keys += run.keys
-            if not run.keys:
-                continue
-            doubtful = self._first_doubtful is not None and index >= self._first_doubtful
-            certain = following == self.number + 1 or (self._certain and not doubtful)
-            number = self.number + (not certain and 0 < self.announced < keys)
-            if following is not None and number >= following:  # they are in ascending order
-                number, certain = max(following - 1, 0), False
-            yield Run(number, certain, run.start, run.end, run.keys, run.expiring)
+            if run.keys:
+                certain = first_doubtful is None or index < first_doubtful
+                yield Run(self.number, certain, run.start, run.end, run.keys, run.expiring)
+
+    def _first_doubtful_run(self, following: int | None) -> int | None:
+        if self.is_out_of_order:
+            return self._first_after_gap
+        if following == self.number + 1:  # no database lies between the two
+            return None
+        return self._first_doubtful if self._is_selected else self._first_after_gap

@@ -1,13 +1,16 @@
 """Finds the intact records of a damaged RDB, by database, and the parts that are lost."""
 
 from collections import Counter
-from dataclasses import dataclass
-from itertools import islice, pairwise
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from sturdis import servers
-from sturdis.rdb import checksum, databases, layouts, newer, records
+from sturdis.rdb import checksum, databases, layouts, lookalikes, newer, placement, records
 from sturdis.rdb.databases import Database, Run, keys
 from sturdis.rdb.duplicates import drop_duplicates
+from sturdis.rdb.lookalikes import Lookalikes
+from sturdis.rdb.placement import Evidence, Stretch
 from sturdis.rdb.records import Data, Record, UnknownTypeError
 from sturdis.rdb.scan import Gap, scan
 
@@ -35,6 +38,7 @@ class Salvage:
     format: servers.Format
     """The file's format, or the oldest that fits if its header is lost or has no checksum."""
     runs: tuple[Run, ...]
+    """The keys that are kept."""
     losses: tuple[Loss, ...]
     announced: Counter[int]
     """The key counts from RESIZEDB, by database. Damaged counts are left out."""
@@ -46,6 +50,12 @@ class Salvage:
     """The offset after the RDB, where commands may follow."""
     newer: str = ""
     """Describes what a newer server wrote, if anything. The losses may then be healthy data."""
+    doubtful: tuple[Stretch, ...] = ()
+    """The keys whose SELECTDB may be lost. Those that evidence has placed are also in `runs`."""
+    unplaced: tuple[Stretch, ...] = ()
+    """The doubtful keys that are left out, because nothing shows their database."""
+    possible_fields: int = 0
+    """The number of records that are left out because they may be fields of a damaged hash."""
 
     @property
     def kept(self) -> Counter[int]:
@@ -58,30 +68,61 @@ class Salvage:
 
 def salvage(data: Data) -> Salvage:
     """Return what can be kept of a damaged RDB. One GB takes two minutes of CPU time."""
-    parts = _Parts()
+    parts = _Parts(data)
     for item in scan(data):
         parts.add(item)
-    runs, duplicates = drop_duplicates(data, parts.runs())
-    runs, suspects = databases.without(data, runs, parts.rare_suspects())
-    losses = [
-        *parts.losses,
-        *(_loss(data, run, "its keys occur twice in the file") for run in duplicates),
-        *(_loss(data, run, "its text contains binary data") for run in suspects),
-    ]
+
+    fields = parts.possible_fields()
+    sorter = _Sorter(data, fields, parts.rare_suspects())
+    certain = sorter.sound(parts.certain_runs())
+    doubtful = [replace(part, runs=sorter.sound(part.runs)) for part in parts.doubtful_stretches()]
+
     file_format = servers.format_of(data[: records.HEADER_BYTES])
-    return Salvage(
+    found = Salvage(
         format=file_format
         if file_format and layouts.has_checksum(file_format)
         else _oldest_format(parts.kinds),
-        runs=tuple(runs),
-        losses=tuple(sorted(losses, key=lambda loss: loss.start)),
+        runs=certain,
+        losses=tuple(sorted((*parts.losses, *sorter.losses), key=lambda loss: loss.start)),
         announced=parts.announced(),
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
         newer=newer.by_format(file_format)
         or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
+        doubtful=tuple(stretch for stretch in doubtful if stretch.runs),
+        possible_fields=len(fields),
     )
+    return placed(data, found, placement.NO_EVIDENCE)
+
+
+def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
+    """Return a salvage in which the doubtful keys are kept or left out according to `evidence`."""
+    certain = [run for run in found.runs if run.certain]
+    inferred, unplaced = placement.place(data, certain, found.doubtful, found.announced, evidence)
+    runs = sorted((*certain, *inferred), key=lambda run: run.start)
+    return replace(found, runs=tuple(runs), unplaced=tuple(unplaced))
+
+
+class _Sorter:
+    """Takes the records that cannot be trusted out of runs, and notes them as losses."""
+
+    def __init__(self, data: Data, possible_fields: set[int], suspects: set[int]) -> None:
+        self._data = data
+        self._possible_fields = possible_fields
+        self._suspects = suspects
+        self.losses: list[Loss] = []
+
+    def sound(self, runs: Sequence[Run]) -> tuple[Run, ...]:
+        data = self._data
+        runs, fields = databases.without(data, runs, self._possible_fields)
+        runs, duplicates = drop_duplicates(data, runs)
+        runs, suspects = databases.without(data, runs, self._suspects)
+        for run in fields:  # without a name, since it may not be a key
+            self.losses.append(Loss(run.start, run.end, run.database, (), "it may be a hash field"))
+        self.losses += (_loss(data, run, "its keys occur twice in the file") for run in duplicates)
+        self.losses += (_loss(data, run, "its text contains binary data") for run in suspects)
+        return tuple(runs)
 
 
 _NAMED = 100
@@ -109,7 +150,8 @@ _OUTSIDE_DATABASES = frozenset(
 class _Parts:
     """Sorts the records and gaps of an RDB."""
 
-    def __init__(self) -> None:
+    def __init__(self, data: Data) -> None:
+        self._data = data
         self.head: list[Span] = []
         self.tail: list[Span] = []
         self.losses: list[Loss] = []
@@ -118,6 +160,9 @@ class _Parts:
         self._suspects: list[int] = []
         self.end = records.HEADER_BYTES
         self._databases = [Database(0, self.end, certain=False)]
+        """The first one holds the records before any SELECTDB."""
+        self._lookalikes = [Lookalikes(data)]
+        """One for each of the databases."""
 
     def add(self, item: Record | Gap) -> None:
         self.end = item.end
@@ -125,25 +170,63 @@ class _Parts:
         if isinstance(item, Gap):
             self.losses.append(Loss(item.start, item.end, database.number, item.keys, item.why))
             database.add_gap(item.end - item.start)
+            self._lookalikes[-1].add_gap()
             self.unknown += item.unknown
             return
         self.kinds.add(item.kind)
         if item.suspect and len(self._suspects) <= _MOST_SUSPECTS:
             self._suspects.append(item.start)
         if item.kind == records.SELECTDB:
-            self._databases.append(Database(item.numbers[0], item.end, certain=True))
+            self._select(item)
         elif item.kind in _OUTSIDE_DATABASES:
             is_head = len(self._databases) == 1 and not database.keys
             (self.head if is_head else self.tail).append((item.start, item.end))
         elif item.kind != records.EOF:
             database.add(item)
+            if item.key is not None:
+                self._lookalikes[-1].add(item)
 
-    def runs(self) -> list[Run]:
-        runs: list[Run] = []
-        for database, following in pairwise([*self._databases, None]):
-            if database:
-                runs += database.runs(following.number if following else None)
-        return runs
+    def _select(self, opcode: Record) -> None:
+        previous = self._databases[-1]
+        database = Database(opcode.numbers[0], opcode.end, certain=True)
+        if len(self._databases) > 1 and database.number <= previous.number:
+            # One of the two opcodes is misplaced, so neither says where the keys after a gap are.
+            previous.is_out_of_order = True
+            database.is_out_of_order = True
+        self._databases.append(database)
+        self._lookalikes.append(Lookalikes(self._data))
+
+    def certain_runs(self) -> list[Run]:
+        return [
+            run
+            for database, following in self._with_following()
+            for run in database.runs(following)
+            if run.certain
+        ]
+
+    def doubtful_stretches(self) -> Iterator[Stretch]:
+        for database, following in self._with_following():
+            for run in database.runs(following):
+                if run.certain:
+                    continue
+                if database.is_out_of_order:
+                    yield Stretch((run,), lowest=0, below=None)
+                else:
+                    yield Stretch((run,), lowest=database.number, below=following)
+
+    def _with_following(self) -> Iterator[tuple[Database, int | None]]:
+        """Yield each database with the number of the next one in the file."""
+        numbers = [database.number for database in self._databases[1:]]
+        return zip(self._databases, [*numbers, None], strict=True)
+
+    def possible_fields(self) -> set[int]:
+        """Return the offsets of the records that may be fields of a damaged hash."""
+        offsets: set[int] = set()
+        if lookalikes.can_occur(servers.format_of(self._data[: records.HEADER_BYTES])):
+            for database, candidates in zip(self._databases, self._lookalikes, strict=True):
+                is_complete = database is not self._databases[-1] or records.EOF in self.kinds
+                offsets |= candidates.offsets(database, is_complete=is_complete)
+        return offsets
 
     def rare_suspects(self) -> set[int]:
         """Return the offsets of suspect records; none if there are too many to be damage."""

@@ -11,10 +11,12 @@ from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.aof.resp import Span
 from sturdis.bullmq.keys import LONGEST_ID
 from sturdis.bullmq.text import to_bytes, to_text
+from sturdis.rdb.placement import Evidence
 from sturdis.repair import filesets, jobs, mending, regions, snapshots
 from sturdis.repair.filesets import FileSet
 from sturdis.repair.jobs import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
 from sturdis.repair.mending import Increment, MendedFiles, Note
+from sturdis.repair.readable import Readable
 from sturdis.repair.regions import Gap, GapKind
 from sturdis.repair.snapshots import BaseState, Snapshot
 
@@ -50,6 +52,10 @@ class Losses:
     """By database, the number of keys in the base that cannot be read."""
     names: tuple[str, ...] = ()
     """The readable key names in lost regions of the base."""
+    possible_fields: int = 0
+    """The number of records in the base that are left out because they may be hash fields."""
+    unplaced: int = 0
+    """The number of keys in the base that are left out because their database is unknown."""
 
 
 @dataclass(frozen=True)
@@ -135,6 +141,8 @@ class FolderParts:
     """The RDB that the base begins with; None if the base is missing or is not an RDB."""
     correcting: bool = True
     """Whether to correct single wrong bytes in commands."""
+    database: int | None = None
+    """The database that the user specified for keys of the base whose database is unknown."""
 
 
 @dataclass(frozen=True)
@@ -205,7 +213,7 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     rdbs: set[bytes] = set()
     if snapshot is not None and files.base is not None:
         rdbs.add(files.base.name)
-        snapshot = snapshots.settled(parts.texts[files.base.name], snapshot, mended.databases.seen)
+        snapshot = _settled(parts.texts[files.base.name], snapshot, parts, mended)
         if snapshot.state is not BaseState.WHOLE:
             changed.add(files.base.name)
     elif _is_misnamed(files.base):
@@ -223,6 +231,17 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     base = _base_state(files, snapshot, mended)
     manifest = Manifest(tuple(entries.values()))
     return Draft(parts, base, snapshot, mended, manifest, contents, former)
+
+
+def _settled(base: bytes, snapshot: Snapshot, parts: FolderParts, mended: MendedFiles) -> Snapshot:
+    """Use the increments as evidence for the keys of the base whose database is in doubt."""
+    if snapshot.found is None or not snapshot.found.doubtful:
+        return snapshot
+    increments = Readable()
+    for file in mended.files:
+        increments.read(parts.texts.get(to_bytes(file.name), b""), file.kept)
+    evidence = Evidence(increments.keys, parts.database)
+    return snapshots.settled(base, snapshot, mended.databases.seen, evidence=evidence)
 
 
 def _chunks(head: Snapshot | None, file: mending.MendedFile, text: bytes) -> Iterator[bytes]:
@@ -376,4 +395,7 @@ def losses(
         if count:
             lost[jobs.key_name(queue.db, queue.base)] = count
     names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
-    return Losses(lost, draft.snapshot.missing if draft.snapshot else {}, names)
+    if draft.snapshot is None or salvaged is None:
+        return Losses(lost)
+    unplaced = sum(stretch.keys for stretch in salvaged.unplaced)
+    return Losses(lost, draft.snapshot.missing, names, salvaged.possible_fields, unplaced)

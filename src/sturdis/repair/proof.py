@@ -63,11 +63,18 @@ class Planner:
         contents: Its files.
         scratch: The scratch servers that load the drafts.
         tell: Progress callback.
+        database: The database for keys of the base whose database is unknown.
     """
 
     def __init__(
-        self, folder: RepairFolder, contents: FolderContents, scratch: Scratch, tell: Tell
+        self,
+        folder: RepairFolder,
+        contents: FolderContents,
+        scratch: Scratch,
+        tell: Tell,
+        database: int | None = None,
     ) -> None:
+        self._database = database
         self._folder = folder
         self._contents = contents
         self._scratch = scratch
@@ -178,7 +185,7 @@ class Planner:
             if snapshot.found is not None and snapshot.found.newer:
                 raise guard.newer_base(str(self._folder.path), snapshot.found.newer)
         self._set_corrections(files, right=False)  # another draft may have read them, too
-        parts = FolderParts(files, self._contents.texts, snapshot, correcting)
+        parts = FolderParts(files, self._contents.texts, snapshot, correcting, self._database)
         draft = repair_plan.make_draft(parts, self._arities, deep=deep)
         if correcting:
             for file in draft.mending.files:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from sturdis.aof import resp, scan
 from sturdis.aof.resp import Span
 from sturdis.aof.scan import Run, Tail
+from sturdis.rdb.placement import key_prefix
 from sturdis.repair import frames, jobs, units
 from sturdis.repair.frames import Correction
 from sturdis.repair.units import EXEC, Others
@@ -397,7 +398,7 @@ class Databases:
 
     def learn(self, key: bytes, db: int) -> None:
         """Remember that a key is in a database."""
-        prefix = _key_prefix(key)
+        prefix = key_prefix(key)
         if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
             self._db_by_prefix[prefix] = SEVERAL
         elif len(self._db_by_prefix) > MOST_KEYS:
@@ -415,7 +416,7 @@ class Databases:
         known = {
             db
             for key in keys
-            if (db := self._db_by_prefix.get(_key_prefix(key), SEVERAL)) != SEVERAL
+            if (db := self._db_by_prefix.get(key_prefix(key), SEVERAL)) != SEVERAL
         }
         if len(known) == 1:
             return None if following in known else known.pop()
@@ -423,9 +424,3 @@ class Databases:
         if not known and following is not None and len(remaining) == 1:
             return next(iter(remaining))
         return None
-
-
-def _key_prefix(key: bytes) -> bytes:
-    """Return a key's prefix of up to two segments: for BullMQ, the queue."""
-    head = key.split(b":")[:-1][:2]
-    return b":".join(head) if head else key

@@ -28,6 +28,7 @@ def repair(
     server: str | None = None,
     keep: Path | None = None,
     tell: Callable[[CopyProgress], None] = lambda _step: None,
+    assume_database: int | None = None,
 ) -> Repaired:
     """Repair the append-only file of a data folder that no server uses.
 
@@ -39,6 +40,8 @@ def repair(
             installed one that reads its base.
         keep: Where to back up the folder first; None: `<data>.before-repair-<time>`.
         tell: Progress callback.
+        assume_database: The database for keys whose database the files no longer show. None
+            leaves them out.
 
     Raises:
         DataError: The folder cannot be repaired or changed; nothing was. `data.not_proven`: no
@@ -52,7 +55,7 @@ def repair(
         if not dry_run:
             folder.require_writable()
         with Scratch(program) as scratch:
-            proven = Planner(folder, contents, scratch, tell).plan()
+            proven = Planner(folder, contents, scratch, tell, assume_database).plan()
             name = original.find(folder.path) if proven.plan.is_needed else ""
             repaired = original.rebuild(name, folder, proven, scratch) if name else None
             plan = replace(proven.plan, original=name, repairs_original=repaired is not None)

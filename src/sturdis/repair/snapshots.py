@@ -13,8 +13,9 @@ from enum import Enum
 
 from sturdis import servers
 from sturdis.aof.resp import Span
-from sturdis.rdb import checksum, correction, databases, duplicates, salvage, writer
+from sturdis.rdb import checksum, correction, placement, salvage, writer
 from sturdis.rdb.checksum import Verdict
+from sturdis.rdb.placement import Evidence
 from sturdis.rdb.salvage import Loss, Salvage
 from sturdis.repair import regions
 
@@ -103,42 +104,36 @@ def take_apart(text: bytes) -> Snapshot:
     salvaged = salvage.salvage(text)
     if not len(text):
         return Snapshot(BaseState.LOST, 0, salvaged)
-    state = BaseState.SALVAGED if salvaged.runs else BaseState.DAMAGED
+    state = BaseState.SALVAGED if salvaged.runs or salvaged.doubtful else BaseState.DAMAGED
     return Snapshot(state, salvaged.end, salvaged)
 
 
-def settled(text: bytes, snapshot: Snapshot, seen: Collection[int]) -> Snapshot:
-    """Assign a database to the keys whose SELECTDB was lost, or drop them.
-
-    Two databases may have queues of the same name, whose jobs must not be mixed.
+def settled(
+    text: bytes,
+    snapshot: Snapshot,
+    seen: Collection[int],
+    *,
+    evidence: Evidence = placement.NO_EVIDENCE,
+) -> Snapshot:
+    """Assign a database to the keys whose SELECTDB was lost, or count them as lost.
 
     Args:
         text: The file.
         snapshot: The result of `examine`.
         seen: Databases that the increments select.
+        evidence: The keys that the increments write there, and what the user has specified.
     """
-    salvaged = snapshot.found
-    if salvaged is None or all(run.certain for run in salvaged.runs):
+    if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot
-    certain = [run for run in salvaged.runs if run.certain]
-    known_dbs = {run.database for run in certain}
-    other_dbs = [number for number in seen if number not in known_dbs]
-    placed: list[databases.Run] = []
-    for run in salvaged.runs:
-        if run.certain or run.database not in known_dbs:
-            is_inferable = not run.certain and len(other_dbs) == 1
-            placed.append(replace(run, database=other_dbs[0]) if is_inferable else run)
-        elif not other_dbs or salvaged.announced[run.database]:
-            placed.append(run)
-    unique, duplicated = duplicates.drop_duplicates(text, placed)
-    kept = certain if duplicated else unique  # a duplicate key means two databases were merged
-    lost = [run for run in salvaged.runs if not run.certain and (duplicated or run not in placed)]
-    losses = (Loss(run.start, run.end, run.database, (), _UNKNOWN) for run in lost)
-    all_losses = sorted((*salvaged.losses, *losses), key=lambda loss: loss.start)
-    return replace(snapshot, found=replace(salvaged, runs=tuple(kept), losses=tuple(all_losses)))
-
-
-_UNKNOWN = "its database is not known"
+    written = {database: keys for database, keys in evidence.written.items() if database in seen}
+    salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written))
+    left_out = (
+        Loss(run.start, run.end, run.database, (), "its database is not known")
+        for stretch in salvaged.unplaced
+        for run in stretch.runs
+    )
+    losses = sorted((*salvaged.losses, *left_out), key=lambda loss: loss.start)
+    return replace(snapshot, found=replace(salvaged, losses=tuple(losses)))
 
 
 def lost_keys(losses: Sequence[Loss]) -> Counter[tuple[int, bytes]]:
