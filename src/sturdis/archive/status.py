@@ -32,7 +32,7 @@ from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.local import clock
 from sturdis.reach.server import at_address
-from sturdis.redis import client
+from sturdis.redis import backlog, client
 from sturdis.redis.client import Link
 from sturdis.target import TargetRequest
 
@@ -119,6 +119,8 @@ def status_of(
     if link is not None and isinstance(info, Mapping):
         coverage = await_coverage(store, link, info, patience(archiver))
         behind, faults = _compare(info, coverage, patience(archiver))
+        if coverage.acknowledged is None:
+            faults += _backlog_faults(link)
     else:
         coverage = _coverage(store)
     if isinstance(info, Unseen):
@@ -140,6 +142,14 @@ def status_of(
         tuple(_notes(coverage.newest, losses, archiver)), advice, tuple(faults),
         tuple(review.of_failed_jobs),
     )  # fmt: skip
+
+
+def _backlog_faults(link: Link) -> Iterator[Fault]:
+    """Yield why no backup process can attach to a server, if its memory is the reason."""
+    info = client.info(link)
+    if not isinstance(info, Unseen) and (shortfall := backlog.shortfall(info)):
+        reason = f"the backup cannot attach: {shortfall.why}"
+        yield Fault("no_archiver", f"{reason}. To resume the backup, {shortfall.fix}")
 
 
 def _archived(store: Store, chains: Sequence[Chain]) -> str:

@@ -21,7 +21,8 @@ from sturdis.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.migrate.observed import Observed
 from sturdis.migrate.plan import Act, Goal, Note, Pair, Role, Side, Step
 from sturdis.migrate.replicas import await_replicas, resume_failovers
-from sturdis.migrate.server import NOTE_KEY, RELAXED, SETTINGS, MovingServer
+from sturdis.migrate.server import BACKLOG, NOTE_KEY, RELAXED, SETTINGS, MovingServer
+from sturdis.redis import backlog
 from sturdis.redis.client import REPLY_SECONDS
 from sturdis.redis.foreign import ForeignChanges
 from sturdis.replies import number
@@ -373,7 +374,8 @@ class Handover:
         self._added = None
         note = _current_note(server)
         if side is Side.TARGET:
-            server.configure(SETTINGS)
+            size = backlog.size_within_memory(BACKLOG, server.look().info)
+            server.configure(SETTINGS | {"repl-backlog-size": str(size)})
         queues = self._queues or contents.names(server.link)
         old_job_count = contents.added(other.link, queues)
         contents.raise_ids(server.link, queues)

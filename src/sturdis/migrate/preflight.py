@@ -16,6 +16,7 @@ from sturdis.migrate import compatibility, observed
 from sturdis.migrate.compatibility import Inventory, Transfer
 from sturdis.migrate.observed import Observed
 from sturdis.providers import Provider
+from sturdis.redis import backlog
 from sturdis.servers import DATABASES
 from sturdis.units import human_bytes, listed
 
@@ -188,6 +189,11 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
         yield (
             "all replicas of the target are down",
             f"start them; {sturdis()} doctor shows what is wrong",
+        )
+    if not survey.copies and (shortfall := backlog.shortfall(source.info)):
+        yield (
+            f"the source has too little free memory for a replica: {shortfall.why}",
+            f"on the source, {shortfall.fix}; or add --copy",
         )
     yield from _lesser_target(survey)
     yield from compatibility.objections(survey.transfer)

@@ -44,7 +44,7 @@ REJOIN_SECONDS = 60.0
 REJOIN_POLL_SECONDS = 0.01
 
 BACKLOG = 64 << 20
-"""The target's replication backlog in bytes, for a rollback: about 40,000 jobs."""
+"""The target's largest replication backlog in bytes, for a rollback: about 40,000 jobs."""
 
 SETTINGS = {"repl-backlog-size": str(BACKLOG), "repl-backlog-ttl": "0"}
 """Settings of the target for the time of a move."""

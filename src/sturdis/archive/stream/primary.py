@@ -12,7 +12,7 @@ from sturdis import replies, servers
 from sturdis.address import Address
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.invocation import sturdis
-from sturdis.redis import client, link_errors
+from sturdis.redis import backlog, client, link_errors
 from sturdis.redis.client import Link
 
 CHUNK = 1 << 18
@@ -126,6 +126,20 @@ class Primary(AbstractContextManager["Primary"]):
     def keys(self) -> int:
         """The key count when the connection was made."""
         return count_keys(self.info)
+
+    def require_backlog_room(self) -> None:
+        """Refuse to attach if the replication backlog would push the server over its maxmemory.
+
+        Raises:
+            ArchiveError: `archive.no_room`.
+        """
+        if shortfall := backlog.shortfall(self.info):
+            raise ArchiveError(
+                "archive.no_room",
+                f"{self._address} has too little free memory for a replication backup",
+                why=shortfall.why,
+                do=shortfall.fix,
+            )
 
     def follow(self, history: str, offset: int) -> Continued | FullResync:
         """Send PSYNC for everything after `offset` of a replication ID; `?`, -1: full resync.

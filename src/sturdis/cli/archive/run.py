@@ -32,7 +32,7 @@ PATIENCE_SECONDS = 180.0
 HEARTBEAT_VARIABLE = "STURDIS_ARCHIVE_HEARTBEAT"
 """Not that of `watch`: with one URL, either process would hide the end of the other."""
 
-NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
+NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cluster")
 """Error codes that trigger the fallback to exports: no replication, or a store of exports."""
 
 
@@ -41,7 +41,7 @@ NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster")
     "--exports",
     is_flag=True,
     help="Store exports of the queues and a journal of their events instead. A new store gets "
-    "these by itself if the server refuses replication.",
+    "these automatically if the server refuses replication, or has no memory for it.",
 )
 @click.option(
     "--every",
@@ -184,6 +184,8 @@ def _follow_if_possible(
         reason = f"{error.what} ({error.why})" if is_new else f"{store} holds exports"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
         output.event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
+        if is_new and error.code == "archive.no_room":
+            output.aside(f"archive: for replication mode, {error.do}, and use a new location")
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
             output.warning("--every is not used; with --exports, it sets the time between exports")
         return False

@@ -132,6 +132,7 @@ class Archiver:
         """Whether the scheduled test restores cannot run, or are overdue."""
         self._reported: set[tuple[str, ...]] = set()
         self._failures = 0
+        self._has_reported_no_room = False
         self._failing_since: float | None = None
 
     @property
@@ -251,10 +252,20 @@ class Archiver:
         An unreachable server is retried without backoff: its writes are not archived until we
         reconnect.
         """
+        if error.code == "archive.no_room":
+            self._report_no_room(error)
+            return pause
         if is_urgent or error.code == "archive.damaged":
             self._failures = max(self._failures, TOLD_FAILURE - 1)  # report at once
         self.trouble(error.what, error.why)
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
+
+    def _report_no_room(self, error: SturdisError) -> None:
+        """Report the fix once, even if the restart that preceded it was already reported."""
+        if not self._has_reported_no_room:
+            self._has_reported_no_room = True
+            self._failures = TOLD_FAILURE - 1
+        self.trouble(error.what, f"{error.why}. To resume the backup, {error.do}")
 
     def trouble(self, what: str, why: str) -> None:
         """Count a failure, and report it if it is number `TOLD_FAILURE` in a row."""
@@ -275,6 +286,7 @@ class Archiver:
         if self._failures >= TOLD_FAILURE and self._failing_since is not None:
             self.tell(Recovered(time.monotonic() - self._failing_since))
         self._failures, self._failing_since = 0, None
+        self._has_reported_no_room = False
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
         """Report each loss of jobs or keys once."""

@@ -127,6 +127,11 @@ class Session:
         archiver = self._archiver
         segments.require_readable(archiver.store)  # or the server might fork for nothing
         with Primary(archiver.address, self._stop) as server:
+            # With --max-loss, the server refuses all writes until the backup attaches. So unless
+            # it can evict keys, attaching is never worse than waiting.
+            is_bounded = archiver.most_behind < math.inf
+            if not (is_bounded and server.info.get("maxmemory_policy") == "noeviction"):
+                server.require_backlog_room()
             # A predecessor that is still running is connected to this server. If it follows another
             # server, `succession` gives it time to object.
             if archiver.lease.claim() and replies.archivers(server.info):
