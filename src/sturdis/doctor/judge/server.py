@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from msgspec import Struct
+from msgspec import Struct, structs
 from msgspec.structs import replace
 
 from sturdis import replies
@@ -356,9 +356,20 @@ def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) 
     """Return how complete the search for queues was: doctor's own if partial, else verify's."""
     if isinstance(facts, Unseen):
         return not_searched(facts)
-    if isinstance(activity, Unseen) or activity.coverage.is_complete:
-        return facts.coverage
-    return activity.coverage
+    if isinstance(activity, Unseen):
+        return _with_failure(facts.coverage, activity)
+    if not activity.coverage.is_complete:
+        return activity.coverage
+    if isinstance(activity.queues, Unseen):
+        return _with_failure(facts.coverage, activity.queues)
+    return facts.coverage
+
+
+def _with_failure(coverage: Coverage, unseen: Unseen) -> Coverage:
+    """Return an incomplete coverage: queues that could not be read are not absent."""
+    if coverage.is_complete:
+        return structs.replace(coverage, failures=(unseen.reason,))
+    return coverage
 
 
 def _with_advice(
