@@ -9,6 +9,7 @@ import random
 import re
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import click
 import pytest
@@ -22,7 +23,7 @@ from tests.support import SUPPORT
 from tests.support.cli_commands import COMMANDS
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, TcpProxy, leave_free, start_server
-from tests.targets import RefusedError, Site
+from tests.targets import STORED, RefusedError, Site
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
@@ -163,7 +164,7 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
                 return (
                     int(server.info("stats")["evicted_keys"]),
                     refusals,
-                    meter.largest > 0.8 * free,
+                    meter.largest > 0.4 * free,
                 )
 
             for words in command_lines():
@@ -175,6 +176,73 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
             assert harm() == (0, [], False)
             assert isinstance(digest, bytes)
             assert server.call("DEBUG", "DIGEST") == digest
+
+
+@contextlib.contextmanager
+def application(server):
+    """Run workers and a producer, and yield their process."""
+    script = [tiers.program("node"), SUPPORT / "steady.mjs", str(server.port)]
+    with subprocess.Popen(script, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline() == b"running\n"
+            yield process
+        finally:
+            process.kill()
+
+
+LIVE_SERVERS = [matrix.BY_NAME[name] for name in ("valkey-9.1", "redis-7.4", "redis-8.8")]
+LIVE_POLICIES = ("volatile-lru", "allkeys-lru", "noeviction")
+BACKLOGS = {"replication": "256kb", "export": "10mb"}
+"""A backlog that fits and one that does not, by the mode in which a new backup must start."""
+
+
+def live_seeds():
+    for seed in range(int(os.environ.get("SEEDS", "2"))):
+        row = LIVE_SERVERS[seed % len(LIVE_SERVERS)]
+        marks = [pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"reading-live-{seed}")]
+        yield pytest.param(seed, row, id=f"{seed}-{row}", marks=marks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "row"), [*live_seeds()])
+def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row, home):
+    draw = random.Random(seed)  # noqa: S311
+    free = draw.randrange(3_000_000, 9_000_000)
+    mode = [*BACKLOGS][seed % len(BACKLOGS)]
+    with filled(home / "data", row, seed) as server, application(server) as workers:
+        url = f"redis://{LOOPBACK}:{server.port}"
+        archive_once(url, "store", home)
+        settings = {
+            "maxmemory-policy": LIVE_POLICIES[(seed + seed // 3) % len(LIVE_POLICIES)],
+            "maxmemory-clients": draw.choice(("2mb", "4mb", "20%")),
+            "repl-backlog-size": BACKLOGS[mode],
+            "repl-diskless-sync-delay": "0",
+        }
+        for name, value in settings.items():
+            assert server.call("CONFIG", "SET", name, value) == b"OK"
+        leave_free(server, free)
+        # An old refusal must not lift any limit.
+        server.call("EVAL", "return redis.error_reply('OOM command not allowed')", 0)
+
+        def harm():
+            stats = server.info("stats") | server.info("errorstats")
+            locks = len(server.call("KEYS", "bull:payments:*:lock"))
+            counters = ("evicted_keys", "evicted_clients", "errorstat_OOM")
+            return *(stats[counter] for counter in counters), locks, workers.poll()
+
+        unharmed = ("0", "0", "count=1", 10, None)
+        site = Site([url], {}, os.environ, home)
+        with site.started("archive run", "live", "--no-snapshots") as notices:
+            first = next(n for n in notices if n["event"] in ("archive-kind", *STORED))
+            assert (first["event"] == "archive-kind") == (mode == "export")
+            lines = [*command_lines()]
+            draw.shuffle(lines)
+            with ThreadPoolExecutor(2) as pool:
+                runs = pool.map(lambda words: sturdis(*words, "--target", url, "--json"), lines)
+                for words, done in zip(lines, runs, strict=True):
+                    assert harm() == unharmed, words
+                    assert not re.search('"code": "(target.lost|internal)', done.stdout), words
+        assert harm() == unharmed
 
 
 def has_larger_job(server, size):

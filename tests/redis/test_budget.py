@@ -1,6 +1,7 @@
 """Reads within the budget give what an unbounded read gives, or say what they left out."""
 
 import json
+import math
 import os
 import random
 
@@ -17,7 +18,7 @@ from sturdis.jobs import reader
 from sturdis.jobs.follow import Follower
 from sturdis.queues import export_run
 from sturdis.redis import events, room
-from sturdis.redis.client import Link, NoRoomError
+from sturdis.redis.client import Link, NoRoomError, ask
 from sturdis.redis.masters import Masters
 from tests import matrix
 from tests.support.running import sturdis
@@ -43,12 +44,35 @@ def test_batches_keep_the_order_and_the_limit(sizes, limit):
     st.integers(room.FULL_BYTES, 1 << 36),
     st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
 )
-def test_a_reply_fits_into_the_free_memory(used, free, policy):
-    limits = room.room_of(
-        {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
-    )
-    assert 2 * limits.batch <= limits.item < free
-    assert limits.batch < 10_000_000
+def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, policy):
+    info = {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
+    for purpose in ("look", "save"):
+        limits = room.room_of(info | {"errorstat_OOM": "count=7"}, purpose)
+        assert 2 * limits.batch <= limits.item
+        assert 2 * 1.25 * limits.item < free  # the allocator rounds up by at most a quarter
+        assert limits.batch < 10_000_000
+
+
+@pytest.mark.pure
+@given(st.integers(-1 << 20, 1 << 20), st.sampled_from(["look", "save", "change"]))
+def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
+    info = {"used_memory": "9000000", "maxmemory": str(9_000_000 + free)}
+    info |= {"maxmemory_policy": "volatile-lru", "db0": "keys=9,expires=1"}
+    assert room.room_of(info, purpose).item < 1 << 20
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("settings", "limit"),
+    [
+        ({}, math.inf),
+        ({"maxmemory-clients": "0", "client-output-buffer-limit": "normal 0 0 0"}, math.inf),
+        ({"maxmemory-clients": "5%"}, 50),
+        ({"maxmemory-clients": "70", "client-output-buffer-limit": "normal 60 0 0 slave 1"}, 60),
+    ],
+)
+def test_the_lowest_limit_on_client_buffers_counts(settings, limit):
+    assert room.client_limit(settings, maxmemory=1000) == limit
 
 
 @pytest.fixture
@@ -99,7 +123,7 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
                 [event, ("RPUSH", "1:logs", value), ("HSET", "1:processed", number, value)]
             )
         whole = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
-        for rules, free in (((), 3 << 20), (["-memory"], 3 << 20), (["-@scripting"], 200 << 20)):
+        for rules, free in (((), 6 << 20), (["-memory"], 6 << 20), (["-@scripting"], 200 << 20)):
             leave_free(server, free)
             with linked(server, *rules) as link, Follower() as follower:
                 assert [*events.read(link, QUEUE)] == whole
@@ -171,12 +195,26 @@ def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp
     assert server.call("EXISTS", QUEUE.key("2")) == 0
 
 
-def test_a_server_that_refuses_writes_is_exported_whole(server):
+def test_only_a_server_that_is_full_now_is_exported_whole(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
-    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    status, exported = answer(server, "queues", "export", "--output", "some.jsonl")
+    assert (status, exported["jobs"]) == (3, 5)
+    leave_free(server, 0)
+    status, exported = answer(server, "queues", "export", "--output", "all.jsonl")
     assert (status, exported["jobs"]) == (0, 6)
+
+
+@pytest.mark.parametrize("rules", [(), ("-memory",)], ids=["all commands", "no MEMORY"])
+@pytest.mark.parametrize("field", ["name", "deid", "parentKey"])
+def test_names_are_measured_like_data(server, field, rules):
+    server.call("HSET", QUEUE.key("2"), field, LARGE)
+    leave_free(server, 2 << 20)
+    with linked(server, *rules) as link:
+        for command in (("HMGET", QUEUE.key("2"), "timestamp", field), ("HGETALL", QUEUE.key("2"))):
+            with pytest.raises(NoRoomError):
+                ask(link, [command])
 
 
 def test_a_large_scheduler_hides_no_other_job(server):

@@ -36,6 +36,7 @@ const worker = new Worker('reports', run, { connection });
 while (await reports.getJobCountByTypes('wait', 'active')) await sleep(20);
 await worker.close();
 await reports.addBulk(times(30, () => ({ name: 'report', data: value(), opts: { note: value() } })));
+await reports.addBulk(times(20, () => ({ name: 'named '.repeat(40_000), data: {}, opts: { delay: DAY } })));
 for (const name of ['a', 'b', 'c']) await reports.upsertJobScheduler(name, { pattern: '0 0 1 1 *' }, { data: value() });
 
 const legacy = new Bull('legacy', { redis: connection });

@@ -71,7 +71,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.refused: dict[Queue, str] = {}
         """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
         self.unread: dict[Queue, str] = {}
-        """The queues that the last read left out for lack of memory, with the reason."""
+        """Why the last read left out a queue: for lack of memory or of permissions."""
         self._interrupted: set[Queue] = set()
         self._subscriptions: dict[str, Subscription] = {}
 
@@ -154,6 +154,8 @@ class Follower(AbstractContextManager["Follower"]):
         replies = self._xread(link, self.groups(wanted), starts, limit)
         batches = []
         for queue in wanted:
+            if queue in self.unread:
+                continue
             try:
                 if replies.get(queue) is budget.NO_ROOM:
                     batch = self._read_in_pages(link, queue, limit)
@@ -174,7 +176,7 @@ class Follower(AbstractContextManager["Follower"]):
         """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
         commands = [xread(group, cursors, "COUNT", limit) for group in groups]
         if limit == 1:  # measuring these would take a command for each idle queue
-            replies: Sequence[Reply] = link.call_all(commands)
+            replies: Sequence[Reply] = budget.send(link, commands)
         else:
             replies = budget.call_all(link, commands, is_divisible=True)
         entries: dict[Queue, Reply] = {}
@@ -192,6 +194,8 @@ class Follower(AbstractContextManager["Follower"]):
                 one_by_one += ([queue] for queue in group)
             elif reply is budget.NO_ROOM:
                 entries[group[0]] = reply
+            elif "permissions to access" in reply.text:  # of this key, not of the command
+                self.unread[group[0]] = f"XREAD is refused: {reply.text}"
             elif not reply.text.startswith("WRONGTYPE"):
                 raise RefusedError(f"XREAD is refused: {reply.text}")
         return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries

@@ -10,6 +10,7 @@ from typing import Literal
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.invocation import sturdis
+from sturdis.redis import budget
 from sturdis.redis.client import Link, NoRoomError, RefusedError
 from sturdis.redis.cluster import ClusterLink
 from sturdis.replies import ErrorReply, Reply, text
@@ -80,9 +81,10 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     if isinstance(link, ClusterLink) and not keys:
         raise _without_hash_tag(queue)
     script_arguments = (queue.key(""), release, *arguments)
-    reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
-    if isinstance(reply, ErrorReply) and reply.wants_key:
-        reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
+    with budget.touching(link):
+        reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
+        if isinstance(reply, ErrorReply) and reply.wants_key:
+            reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
     return reply
 
 
@@ -143,9 +145,10 @@ def allowed(link: Link, what: str) -> Iterator[None]:
         raise TargetError(
             "target.no_room",
             str(error),
-            why="a reply counts against maxmemory, so it could evict jobs or make writes fail",
-            do=f"raise maxmemory. Or, if completed jobs need not be saved: `{sturdis()} queues "
-            "clean --no-export` with the same target",
+            why="a reply counts against maxmemory, so it could evict jobs or make writes fail; "
+            "the server or its provider may also limit the size of replies",
+            do="raise maxmemory, and maxmemory-clients if it is set. Or, if completed jobs need "
+            f"not be saved: `{sturdis()} queues clean --no-export` with the same target",
         ) from error
     except RefusedError as error:
         why = str(error)

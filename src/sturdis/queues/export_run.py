@@ -74,7 +74,8 @@ def export(
             masters, majors, file, progress, Tally(unread=set() if skips_large else None)
         )
         if tally.unread:
-            gap = f"{counted(len(tally.unread), 'job')} not read, for lack of free memory"
+            jobs = counted(len(tally.unread), "job")
+            gap = f"{jobs} not read: too large for the server's free memory or its reply limit"
             coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
     return Exported([snapshot.queue for snapshot in snapshots], tally, coverage, size)

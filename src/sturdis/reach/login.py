@@ -1,5 +1,6 @@
 """Logs in at an address, and identifies what answers: server, replica, sentinel or cluster."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
@@ -7,8 +8,9 @@ from sturdis import providers, replies
 from sturdis.address import Address
 from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
-from sturdis.redis import client, dragonfly, sentinels
+from sturdis.redis import client, dragonfly, eviction, sentinels
 from sturdis.redis.client import Link
+from sturdis.replies import ErrorReply
 
 
 class Identity(NamedTuple):
@@ -23,6 +25,8 @@ class Identity(NamedTuple):
     run_id: str = ""
     keys: int | None = None
     """The keys in all its databases; None: it does not say."""
+    eviction_warning: str = ""
+    """Why reading many keys could make the server evict jobs; empty if it could not."""
 
 
 def identify(address: Address) -> Identity:
@@ -69,6 +73,7 @@ def _ask(address: Address) -> Identity:
             return Identity(address, "sentinel")
         says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
         is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
+        eviction_warning = _eviction_warning(link, info)
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
     if provider := providers.of(address, info):
         address = replace(address, provider=provider.key)
@@ -79,4 +84,18 @@ def _ask(address: Address) -> Identity:
         master,
         info.get("run_id", ""),
         replies.key_count(info),
+        eviction_warning,
     )
+
+
+def _eviction_warning(link: Link, info: Mapping[str, str]) -> str:
+    if not eviction.is_imminent(info):
+        return ""
+    if not eviction.may_have_no_touch(info):
+        return eviction.warning(info, "it needs Redis 7.2 or later")
+    reply = link.call(*eviction.NO_TOUCH)
+    if not isinstance(reply, ErrorReply):
+        return ""
+    if reply.forbidden:
+        return eviction.warning(info, "this user lacks the permission +client|no-touch")
+    return eviction.warning(info, "the server refuses it")

@@ -5,6 +5,7 @@ It speaks through hiredis. redis-py would take longer to import than most verbs 
 
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
@@ -20,7 +21,7 @@ from sturdis.bullmq.text import to_bytes
 from sturdis.commands import Commands
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.facts import Unseen
-from sturdis.redis import budget, tls
+from sturdis.redis import budget, eviction, tls
 from sturdis.redis.bounded import BoundedSocket, UnboundedReplyError
 from sturdis.redis.link_errors import (
     CONNECT_SECONDS,
@@ -111,35 +112,56 @@ class Link(AbstractContextManager["Link"]):
         life_seconds: float | None = None,
     ) -> None:
         self._address = address
+        self._reply_seconds = reply_seconds
         self._life_seconds = life_seconds
+        self._ends_at = None if life_seconds is None else time.monotonic() + life_seconds
         self._answered = self._overdue = False
         self._socket: BoundedSocket | None = None
+        self._end: threading.Timer | None = None
+        self._buffer = bytearray(READ_BYTES)
+        self.sent = 0  # commands, which some providers bill
+        self._session: dict[str, Command] = {}
+        """The last commands that changed the state of the connection, by name."""
+        self._open()
+
+    def _open(self) -> None:
         self._reader = hiredis.Reader(
             replyError=ErrorReply,  # type: ignore[arg-type]  # its stub allows only exceptions
             notEnoughData=INCOMPLETE,
         )
-        self._buffer = bytearray(READ_BYTES)
         self._unread = 0
         """Number of outstanding replies. After Ctrl-C there may be some that nobody awaits."""
-        self.sent = 0  # commands, which some providers bill
-        self._end: threading.Timer | None = None
-        if life_seconds is not None:
-            self._end = threading.Timer(life_seconds, self._cut)
+        if self._ends_at is not None:
+            self._end = threading.Timer(self._ends_at - time.monotonic(), self._cut)
             self._end.daemon = True
             self._end.start()
         try:
-            opened = self._socket = BoundedSocket(_connected(address))
+            opened = self._socket = BoundedSocket(_connected(self._address))
             if self._overdue:
                 self._cut()
-            opened.settimeout(reply_seconds or REPLY_SECONDS)
+            opened.settimeout(self._reply_seconds or REPLY_SECONDS)
             self._log_in()
             if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
-                raise not_heard(address, f"its reply to PING is {text(reply)[:40]!r}")
+                raise not_heard(self._address, f"its reply to PING is {text(reply)[:40]!r}")
             self.call(*SET_NAME)
-            opened.settimeout(reply_seconds)
+            opened.settimeout(self._reply_seconds)
         except SturdisError:
             self.close()
             raise
+
+    def reopen(self) -> bool:
+        """Connect again, with the same database selected; False if a transaction was involved.
+
+        Raises:
+            SturdisError: As on construction.
+        """
+        session = dict(self._session)
+        if "WATCH" in session or "MULTI" in session:
+            return False
+        self.close()
+        self._open()
+        replies = self.call_all([*session.values()])
+        return not any(isinstance(reply, ErrorReply) for reply in replies)
 
     def _log_in(self) -> None:
         """Authenticate, and select the database."""
@@ -198,7 +220,11 @@ class Link(AbstractContextManager["Link"]):
                 self._next_reply()
         self.send(*commands)
         with self._translated():
-            return tuple(self._next_reply() for _ in commands)
+            replies = tuple(self._next_reply() for _ in commands)
+        for command, reply in zip(commands, replies, strict=True):
+            if reply == b"OK" and (name := _session_name(command)):
+                self._session[name] = command
+        return replies
 
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
         """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
@@ -345,6 +371,14 @@ class Link(AbstractContextManager["Link"]):
         self.close()
 
 
+def _session_name(command: Command) -> str:
+    """Return the name of a command whose effect ends with the connection; otherwise ""."""
+    name = command[0].decode("latin-1") if isinstance(command[0], bytes) else str(command[0])
+    if name in ("SELECT", "WATCH", "MULTI"):
+        return name
+    return "NO-TOUCH" if command in (eviction.NO_TOUCH, eviction.TOUCH) else ""
+
+
 def _connected(address: Address) -> socket.socket:
     """Return a socket that is connected to the address, with TLS where that is asked for."""
     context = None if address.tls is None else tls.context(address.tls)
@@ -418,7 +452,7 @@ class RefusedError(Exception):
 
 
 class NoRoomError(RefusedError):
-    """A command was not sent, since its reply might not fit into the server's free memory."""
+    """A reply might not fit into the server's free memory, or exceeds its limit for replies."""
 
     def __init__(self, command: Command) -> None:
         subject = "CLIENT LIST" if command[0] == "CLIENT" else printable(_key_of(command))
@@ -441,7 +475,7 @@ def ask(
     replies: list[Reply] = []
     remaining = iter(commands)
     while sent := tuple(islice(remaining, AT_ONCE)):
-        received = budget.call_all(connection, sent) if measure else connection.call_all(sent)
+        received = budget.call_all(connection, sent) if measure else budget.send(connection, sent)
         for command, reply in zip(sent, received, strict=True):
             is_refused = isinstance(reply, ErrorReply) and reply.withheld
             if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0

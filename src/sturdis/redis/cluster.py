@@ -65,7 +65,6 @@ class ClusterLink(Link):
         self._nodes: dict[tuple[str, int], Link] = {}
         self._is_in_transaction = False
         """Whether a MULTI of an earlier call is open: what it queues must not run elsewhere."""
-        self._reply_seconds = reply_seconds
         super().__init__(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
     @property

@@ -92,7 +92,7 @@ def extent(link: Connection, queue: Queue) -> Extent:
     reply = None
     size = sum(math.inf if event.is_cut else _size(event) for event in (*oldest, *newest))
     if size <= MIN_BYTES or size <= budget.room(link).batch:  # XINFO returns both events
-        (reply,) = link.call_all([("XINFO", "STREAM", key)])
+        (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
         info, is_missing = {}, ask(link, [("EXISTS", key)]) == [0]
     else:

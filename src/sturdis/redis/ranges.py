@@ -11,6 +11,7 @@ from typing import NamedTuple
 from sturdis.redis import budget
 from sturdis.redis.bounded import LONGEST_REPLY
 from sturdis.redis.client import Connection, NoRoomError, ask
+from sturdis.redis.room import MAX_BYTES, MIN_BYTES
 from sturdis.replies import Command, ErrorReply, Reply
 
 SCRIPT = pkgutil.get_data("sturdis", "redis/ranges.lua") or b""
@@ -38,11 +39,20 @@ def first_page(link: Connection, command: Command) -> Page:
     """
     name, key, first, last = command[:4]
     wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
-    room, known = budget.room(link), budget.of(link)
-    # The script holds a second copy of what it returns.
-    limits = min(PAGE_BYTES, room.batch), int(min(LONGEST_REPLY, room.item / 2))
-    for run in known.script_commands:
-        match link.call_all([(run, SCRIPT, 1, key, name, first, last, wanted, *limits)])[0]:
+    known = budget.of(link)
+    while known.script_commands:
+        room = budget.room(link)
+        # The script holds a second copy of what it returns.
+        entry_bytes = int(min(LONGEST_REPLY, room.item / 2, known.largest_entry))
+        page_bytes = min(PAGE_BYTES, room.batch, entry_bytes)
+        arguments = (1, key, name, first, last, wanted, page_bytes, entry_bytes)
+        (page,) = budget.send(link, [(known.script_commands[0], SCRIPT, *arguments)], reads=True)
+        if page is budget.NO_ROOM:
+            if entry_bytes <= MIN_BYTES:
+                raise NoRoomError(command)
+            known.largest_entry = min(entry_bytes, MAX_BYTES) / 2
+            continue
+        match page:
             case ((), 1):
                 raise NoRoomError(command)
             case (tuple(entries), has_more):

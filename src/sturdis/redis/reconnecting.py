@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.address import Address
 from sturdis.errors import SturdisError
+from sturdis.redis import budget
 from sturdis.replies import Command, Reply
 
 if TYPE_CHECKING:
@@ -66,3 +67,4 @@ class ReconnectingLink:
         if self._link is not None:
             self._link.close()
         self._link = None
+        budget.forget(self)

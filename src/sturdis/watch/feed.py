@@ -11,7 +11,7 @@ from sturdis.bullmq.schedulers import Scheduler
 from sturdis.bullmq.text import to_text
 from sturdis.errors import AccessError, TargetError
 from sturdis.jobs.follow import Follower
-from sturdis.redis import events, queues
+from sturdis.redis import budget, events, queues
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import array, strings
@@ -206,7 +206,7 @@ class Feed:
         tally, names = self.tallies[queue], {}
         if jobs := tally.nameless(batch)[:MAX_NAMES_READ]:
             with queues.selected(link, queue.db):
-                replies = link.call_all([("HGET", queue.key(job), "name") for job in jobs])
+                replies = budget.call_all(link, [("HGET", queue.key(job), "name") for job in jobs])
             names = {
                 job: name for job, name in zip(jobs, replies, strict=True) if type(name) is bytes
             }

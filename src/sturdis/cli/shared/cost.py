@@ -1,4 +1,4 @@
-"""Says what a run will cost, where a provider bills each command."""
+"""Says what reading will cost: commands that a provider bills, or keys that a server evicts."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -60,3 +60,27 @@ def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None]
             output.aside(line)
 
     return announce
+
+
+BULK_READS = frozenset((
+    "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
+    "queues export", "queues find", "queues memory", "queues promote", "queues remove",
+    "queues repair", "queues retry", "restore", "watch",
+))  # fmt: skip
+"""The commands that may read many jobs."""
+
+
+def eviction_warner(output: Output, verb: Sequence[str]) -> Callable[[str], None] | None:
+    """Return a callback that prints one warning before a bulk read; None for other commands."""
+    words = " ".join(verb).split()
+    if not BULK_READS & {" ".join(words[:1]), " ".join(words[:2])}:
+        return None
+    is_printed = False
+
+    def warn(warning: str) -> None:
+        nonlocal is_printed
+        if not is_printed:
+            is_printed = True
+            output.warning(warning)
+
+    return warn

@@ -285,6 +285,7 @@ class ReachOptions:
             on_billed=cost.announcer(output, verb),
             dotenv=dotenv.find_with_server() if address is None else None,
             on_dotenv=functools.cache(output.aside),  # once
+            on_eviction_risk=cost.eviction_warner(output, verb),
         )
         _announce_unused_url(output, request)
         return request

@@ -22,7 +22,7 @@ from sturdis.jobs.export_format import (
 from sturdis.jobs.reader import DEDUPLICATION, MORE
 from sturdis.jobs.restore_file import priority_of, queue_of
 from sturdis.local import clock
-from sturdis.redis import queues
+from sturdis.redis import budget, queues
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, count, text, texts
 
@@ -136,14 +136,16 @@ def size_of(job: JobLine) -> int:
     return sum(map(len, chain(job.fields.values(), job.logs, job.processed))) + 2_000 * entries
 
 
-def batches(entries: Iterable[Entry], most: int) -> Iterator[list[Entry]]:
-    """Yield the entries in batches of at most `most` jobs, and of about `BATCH_BYTES`."""
+def batches(
+    entries: Iterable[Entry], most: int, most_bytes: int = BATCH_BYTES
+) -> Iterator[list[Entry]]:
+    """Yield the entries in batches of at most `most` jobs, and of about `most_bytes`."""
     batch: list[Entry] = []
     size = 0
     for entry in entries:
         batch.append(entry)
         size += size_of(entry.line)
-        if len(batch) >= most or size >= BATCH_BYTES:
+        if len(batch) >= most or size >= most_bytes:
             yield batch
             batch, size = [], 0
     if batch:
@@ -163,6 +165,14 @@ class Destination(Struct, frozen=True):
     """Whether to restore also jobs whose deduplication ids other jobs have."""
     is_plan: bool = False
     """Whether the methods for schedulers and keys, and `mend`, make a dry run."""
+
+    @property
+    def batch_bytes(self) -> int:
+        """The size of a batch of jobs that fits into the server's free memory.
+
+        The server holds a request up to three times: as received, as arguments, and in Lua.
+        """
+        return min(BATCH_BYTES, budget.room(self.link).batch // 3)
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Return the reply to a script."""

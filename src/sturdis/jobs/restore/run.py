@@ -189,8 +189,9 @@ class _Run:
     def _batches(self, condition: str) -> Iterator[tuple[Destination, list[Entry]]]:
         entries = map(self._survey.entry, self._survey.offsets(condition))
         for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
-            for batch in batches(group, self._batch):
-                yield self._targets[queue], batch
+            destination = self._targets[queue]
+            for batch in batches(group, self._batch, destination.batch_bytes):
+                yield destination, batch
 
     def _write(self, condition: str) -> None:
         for destination, batch in self._batches(condition):

@@ -188,7 +188,7 @@ class Survey:
                 offsets.append(offset)
                 yield Entry(job, job.id)
 
-        for batch in batches(entries(), 2 * BATCH):
+        for batch in batches(entries(), 2 * BATCH, destination.batch_bytes):
             replies = [*destination.inspect(batch)]
             if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
                 for index in renamed:
