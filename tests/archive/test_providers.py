@@ -27,6 +27,16 @@ ASSUMED = b"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResul
 <Expiration>2100-01-01T00:00:00Z</Expiration>
 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
 
+REGION = "eu-west-1"
+WRONG_REGION = {
+    "redirects": (301, b"<Error><Code>PermanentRedirect</Code></Error>"),
+    "rejects the signature": (
+        400,
+        b"<Error><Message>the region 'us-east-1' is wrong; expecting 'eu-west-1'</Message></Error>",
+    ),
+}
+"""How S3 answers a request for another region than the bucket's."""
+
 
 class StandInHandler(BaseHTTPRequestHandler):
     def log_message(self, *_words):
@@ -40,6 +50,8 @@ class StandInHandler(BaseHTTPRequestHandler):
         self.server.signers += re.findall(
             r"Credential=([^/]+)/\d+/([^/]+)", self.headers.get("Authorization", "")
         )
+        if provider in WRONG_REGION and self.server.signers[-1:] != [("of-variable", REGION)]:
+            return WRONG_REGION[provider]
         if self.command == "GET":
             return (200, objects[self.path]) if self.path in objects else (404, b"")
         if self.command == "DELETE":
@@ -68,6 +80,11 @@ class StandInHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    def do_HEAD(self):
+        self.send_response(301)
+        self.send_header("x-amz-bucket-region", self.server.region_header)
+        self.end_headers()
+
     do_PUT = do_POST = do_DELETE = do_GET  # noqa: N815
 
 
@@ -75,6 +92,7 @@ class StandInHandler(BaseHTTPRequestHandler):
 def stand_in(provider="", certificate=None):
     with ThreadingHTTPServer((LOOPBACK, 0), StandInHandler) as server:
         server.provider, server.objects, server.signers = provider, {}, []
+        server.region_header = REGION
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(*certificate)
@@ -115,6 +133,78 @@ def test_stores_objects_and_detects_atomic_create(provider, guarded):
                 store.create("one", b"second")
         assert b"".join(store.read("one")) == b"first"
         assert len(server.objects) == (2 if provider == "no delete" else 1)
+
+
+@pytest.mark.parametrize("provider", WRONG_REGION)
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda store: store.create("one", b""),
+        lambda store: store.objects(),
+        lambda store: list(store.read("one")),
+    ],
+    ids=["create", "list", "read"],
+)
+def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provider, use):
+    with stand_in(provider) as server:
+        os.environ.update(KEYS)
+        with pytest.raises(ArchiveError) as caught:
+            use(open_store("s3://bucket/a"))
+        assert f"in the region {REGION}, but the request was for us-east-1" in caught.value.why
+        name, value = re.match(r"set (\w+)=([\w-]+)", caught.value.do).groups()
+        os.environ[name] = value
+        open_store("s3://bucket/a").create("one", b"first")
+    assert server.objects == {"/bucket/a/one": b"first"}
+
+
+def test_the_region_is_found_behind_a_private_ca(tmp_path):
+    authority = Authority(tmp_path / "authority")
+    with stand_in("redirects", authority.certificate("s3", LOOPBACK)):
+        os.environ.update(KEYS, AWS_CA_BUNDLE=authority.ca, AWS_REGION="us-west-2")
+        with pytest.raises(ArchiveError) as caught:
+            open_store("s3://bucket/a").create("one", b"")
+    assert f"in the region {REGION}, but the request was for us-west-2" in caught.value.why
+
+
+@pytest.mark.parametrize("header", ["", "$(not a region)"])
+def test_a_redirect_without_a_valid_region_still_names_the_variable(header):
+    with stand_in("redirects") as server:
+        server.region_header = header
+        os.environ.update(KEYS)
+        with pytest.raises(ArchiveError) as caught:
+            open_store("s3://bucket/a").create("one", b"")
+    assert caught.value.do.startswith("set AWS_REGION to the bucket's region")
+
+
+@pytest.mark.parametrize(
+    "kind", ["external_account", "external_account_authorized_user", "impersonated_service_account"]
+)
+@pytest.mark.parametrize(
+    "source",
+    [
+        "GOOGLE_APPLICATION_CREDENTIALS",
+        "GOOGLE_SERVICE_ACCOUNT_KEY",
+        "~/.config/gcloud/application_default_credentials.json",
+    ],
+)
+def test_unsupported_google_credentials_are_reported_by_type(kind, source, tmp_path):
+    nowhere = f"{LOOPBACK}:1"
+    credentials = json.dumps({"type": kind, "audience": "secret", "token_url": f"http://{nowhere}"})
+    file = tmp_path / ".config/gcloud/application_default_credentials.json"
+    file.parent.mkdir(parents=True)
+    file.write_text(credentials)
+    os.environ.update(GCE_METADATA_HOST=nowhere, GCE_METADATA_IP=nowhere)
+    os.environ.update(
+        {
+            "GOOGLE_APPLICATION_CREDENTIALS": {source: str(file)},
+            "GOOGLE_SERVICE_ACCOUNT_KEY": {source: credentials},
+        }.get(source, {"HOME": str(tmp_path)})
+    )
+    with pytest.raises(ArchiveError) as caught:  # before any request
+        open_store("gs://bucket/prefix")
+    assert caught.value.why.startswith(f"{source} has credentials of the type {kind} (")
+    assert "key file of a service account" in caught.value.do
+    assert "secret" not in caught.value.why + caught.value.do
 
 
 PRINTED = json.dumps(

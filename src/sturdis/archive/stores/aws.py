@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 PROCESS_SECONDS = 60.0
 """Timeout of a program that prints credentials."""
 
+DEFAULT_REGION = "us-east-1"
+"""The region that obstore assumes if none is configured."""
+
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE")
 _WEB_IDENTITY = ("web_identity_token_file", "role_arn", "role_session_name")
@@ -40,6 +43,10 @@ class Settings:
     ca: bytes | None
     credentials: "Callable[[], S3Credential] | None" = field(repr=False)
     """Supplies the credentials; None lets obstore find them itself."""
+    endpoint: str = ""
+    """The URL of the S3 service; empty for Amazon's."""
+    region: str = DEFAULT_REGION
+    """The region that requests are signed for."""
 
 
 def settings(environ: Mapping[str, str]) -> Settings:
@@ -71,7 +78,9 @@ def settings(environ: Mapping[str, str]) -> Settings:
     elif not has_credentials:
         credentials = _provider(name or "default", profile)
     ca = _read_ca(environ.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"))
-    return Settings(config, endpoint.startswith("http://"), ca, credentials)
+    region = config.get("region") or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
+    allow_http = endpoint.startswith("http://")
+    return Settings(config, allow_http, ca, credentials, endpoint, region or DEFAULT_REGION)
 
 
 def _region(

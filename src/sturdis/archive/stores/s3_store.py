@@ -1,13 +1,14 @@
 """A store in a bucket of Amazon S3, or of another provider that speaks S3."""
 
 import os
+import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, cast
 
 from obstore import exceptions
 from obstore.store import S3Store as Bucket
 
-from sturdis.archive.stores import aws
+from sturdis.archive.stores import aws, store
 from sturdis.archive.stores.bucket_settings import SettingsError
 from sturdis.archive.stores.bucket_store import (
     REQUEST_SECONDS,
@@ -19,6 +20,11 @@ from sturdis.errors import ArchiveError
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, RetryConfig, S3Config, S3Credential
+
+_WRONG_REGION = re.compile(
+    r"redirect without LOCATION|<Code>PermanentRedirect<|the region '[^']*' is wrong"
+)
+"""How obstore and S3 report a request that was sent to, or signed for, another region."""
 
 
 class S3Store(BucketStore):
@@ -105,6 +111,21 @@ class S3Store(BucketStore):
                 raise
 
         return provide
+
+    def _failure(self, error: Exception) -> ArchiveError:
+        if self._settings is None or not _WRONG_REGION.search(str(error)):
+            return super()._failure(error)
+        from sturdis.archive.stores.s3_region import find_region  # urllib costs memory
+
+        configured = self._settings.region
+        region = find_region(self._name, self._settings, self._silence)
+        if region and region != configured:
+            why = f"the bucket is in the region {region}, but the request was for {configured}"
+            do = f"set AWS_REGION={region}, then try again"
+        else:
+            why = f"S3 says that the bucket is not at this endpoint in the region {configured}"
+            do = "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
+        return store.unavailable(self._address, why, do)
 
     def _why_refused(self) -> str:
         return self._no_credentials or super()._why_refused()
