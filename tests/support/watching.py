@@ -20,6 +20,7 @@ class Hook(ThreadingHTTPServer):
         super().__init__((LOOPBACK, 0), _Handler)
         self.status = 200
         self.bodies: list[str] = []
+        self.paths: list[str] = []
         self.logins: list[str | None] = []
         self.headers: list[Mapping[str, str]] = []
         self.answer = b""
@@ -39,6 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         if self.server.status == 200:
             self.server.bodies.append(body)
+            self.server.paths.append(self.path)
             self.server.logins.append(self.headers["Authorization"])
             self.server.headers.append(self.headers)
         self._answer(self.server.status, self.server.answer)

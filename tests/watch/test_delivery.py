@@ -115,6 +115,42 @@ def test_slack_gets_a_text_for_its_notification():
 
 
 @LOADS_APPRISE
+@pytest.mark.parametrize(
+    ("start", "query"),
+    [
+        ("https://discord.com/api/webhooks/", ""),
+        ("https://discord.com/api/webhooks/", "?thread_id=42"),
+        ("https://ptb.discord.com/api/webhooks/", ""),
+        ("https://canary.discord.com/api/v10/webhooks/", "?thread_id=42"),
+        ("discord://", "?thread_id=42"),
+    ],
+)
+def test_discord_gets_the_post_in_the_thread_of_its_url(start, query):
+    webhook = f"{'1' * 18}/{'t' * 64}"
+    with hook() as discord:
+        destination = Destination(start + webhook + query, "URL")
+        plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
+        plugin.notify_url = f"http://{discord.place}"
+        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)]))
+    assert discord.paths == [f"/{webhook}{query}"]
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("fixed_limit", [2_000, 7_800])
+def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit):
+    notices = [Notice("problem", 2, replace(STUCK, id=f"id.{n}")) for n in range(99)]
+    with hook() as ntfy:
+        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        plugin = destination._service[0]  # noqa: SLF001  to stand in for a later Apprise
+        read_only = {"body_maxlen": property(lambda _plugin: fixed_limit)}
+        plugin.__class__ = type("NotifyNtfy", (type(plugin),), read_only)
+        assert not destination.send(Message("server", notices))
+    posts = [json.loads(body)["message"] for body in ntfy.bodies]
+    assert max(len(post.encode()) for post in posts) <= min(fixed_limit, 4096)
+    assert all(f"[id.{n}]" in "".join(posts) for n in range(99))
+
+
+@LOADS_APPRISE
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
 def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
     do = f"sturdis restore /{'long' * 300} --name 'a*'    undoes it"

@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import apprise
 import pytest
 
-from sturdis.watch.services import PLUGINS, common_service
+from sturdis.watch.services import PLUGINS, add_previews, common_service, normalize_discord_url
 
 # Apprise's plugin for mail imports that module.
 pytestmark = [pytest.mark.pure, pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")]
@@ -50,3 +51,30 @@ def test_the_other_services_are_not_loaded():
         "sys.exit('apprise.plugins.telegram' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script, *URLS], check=True)
+
+
+@pytest.mark.parametrize(
+    "url", ["json://127.0.0.1/?thread_id=1", "https://discord.com.example/api/webhooks/1/t"]
+)
+def test_only_urls_of_discord_are_normalized(url):
+    assert normalize_discord_url(url) == url
+
+
+def test_a_slack_plugin_without_the_private_method_is_left_unchanged():
+    stand_in = SimpleNamespace()
+    add_previews(stand_in)
+    assert vars(stand_in) == {}
+
+
+@pytest.mark.parametrize(
+    ("payload", "sent"),
+    [
+        ({"attachments": [{"title": "a"}]}, {"attachments": [{"title": "a", "fallback": "a"}]}),
+        ({"attachments": None}, {"attachments": None}),
+        ('{"attachments": []}', '{"attachments": []}'),
+    ],
+)
+def test_slack_posts_are_sent_if_the_private_method_takes_other_arguments(payload, sent):
+    stand_in = SimpleNamespace(_send=lambda *, body: body)
+    add_previews(stand_in)
+    assert stand_in._send(body=payload) == sent  # noqa: SLF001

@@ -17,7 +17,12 @@ from sturdis.invocation import sturdis
 from sturdis.watch.markup import adaptive_card, inert, markdown
 from sturdis.watch.message import Message, Priority
 from sturdis.watch.notices import RESOLVED
-from sturdis.watch.services import add_previews, common_service
+from sturdis.watch.services import (
+    add_previews,
+    common_service,
+    normalize_discord_url,
+    set_body_limit,
+)
 
 if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
@@ -101,9 +106,12 @@ class Destination:
             plugin.click = message.link or None
         title = inert(message.title)
         posts = 1 if self.is_pager else MAX_POSTS
+        post_length = plugin.body_maxlen
         if kind in SINGLE_POSTS:
-            posts, plugin.body_maxlen = 1, SINGLE_POSTS[kind]
-        room = posts * (plugin.body_maxlen - len(title) - RESERVED_CHARACTERS) - len(message.link)
+            post_length = set_body_limit(plugin, SINGLE_POSTS[kind])
+            if post_length == SINGLE_POSTS[kind]:  # else Apprise has kept a lower limit
+                posts = 1
+        room = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
         body, body_format = message.summary(room), "text"
         if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) == ["markdown"]:
             body = adaptive_card(body) if kind == "NotifyWorkflows" else markdown(body)
@@ -125,6 +133,7 @@ class Destination:
 def _apprise_service(url: str, name: str) -> "Apprise":
     import apprise
 
+    url = normalize_discord_url(url)
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
     if not service.add([common_service(url, service.asset) or url]):
         raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")

@@ -1,8 +1,10 @@
-"""Loads only the documented Apprise plugins, to save memory, and mends the one for Slack.
+"""Loads only the documented Apprise plugins, to save memory, and fills gaps in them.
 
 See docs/decisions/monitoring.md#memory.
 """
 
+import contextlib
+import re
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +22,21 @@ PLUGINS = {
     "email": "NotifyEmail",
 }
 """Modules of `apprise.plugins`, and their classes."""
+
+_DISCORD_WEBHOOK = re.compile(
+    r"https?://(?:(?:ptb|canary)\.)?discord(?:app)?\.com/api(?:/v\d+)?/webhooks/", re.IGNORECASE
+)
+"""The start of a webhook URL, also as Discord's beta clients show it."""
+
+
+def normalize_discord_url(url: str) -> str:
+    """Return a Discord URL in the form that Apprise understands, and any other URL unchanged."""
+    if webhook := _DISCORD_WEBHOOK.match(url):
+        url = "https://discord.com/api/webhooks/" + url[webhook.end() :]
+    elif not url.lower().startswith("discord://"):
+        return url
+    # Apprise ignores Discord's own name for this parameter, and would post to the channel.
+    return re.sub(r"(?<=[?&])thread_id=", "thread=", url)
 
 
 def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
@@ -43,14 +60,30 @@ def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
 
 
 def add_previews(slack: Any) -> None:
-    """Give each post the `fallback` that Slack shows in a notification, and Apprise leaves out."""
-    send = slack._send  # noqa: SLF001  it has no other hook
+    """Give each post the `fallback` that Slack shows in a notification, and Apprise leaves out.
 
-    def send_with_preview(
-        url: str, payload: dict[str, Any], *arguments: Any, **options: Any
-    ) -> Any:
-        for attachment in payload.get("attachments", ()):
-            attachment.setdefault("fallback", attachment.get("title", "Sturdis"))
-        return send(url, payload, *arguments, **options)
+    This wraps a private method. If a version of Apprise changes it, posts go out without previews.
+    """
+    send = getattr(slack, "_send", None)
+    if not callable(send):
+        return
 
-    slack._send = send_with_preview  # noqa: SLF001
+    def send_with_preview(*arguments: Any, **options: Any) -> Any:
+        for argument in (*arguments, *options.values()):
+            attachments = argument.get("attachments") if isinstance(argument, dict) else None
+            for attachment in attachments if isinstance(attachments, list) else ():
+                if isinstance(attachment, dict):
+                    attachment.setdefault("fallback", attachment.get("title", "Sturdis"))
+        return send(*arguments, **options)
+
+    slack._send = send_with_preview  # noqa: SLF001  it has no other hook
+
+
+def set_body_limit(plugin: Any, limit: int) -> int:
+    """Set the length at which a plugin splits a message, and return the length that fits one post.
+
+    Some plugins compute `body_maxlen` in a read-only property, and any other may come to do so.
+    """
+    with contextlib.suppress(AttributeError):
+        plugin.body_maxlen = limit
+    return min(limit, int(plugin.body_maxlen))
