@@ -42,6 +42,10 @@ class Provider:
     """Whether it runs a stock server, whose release and settings are up to the user."""
     resizing_keeps_data: bool = False
     """Whether its documentation says that the data survives the move to a larger plan or node."""
+    shows_some_settings: bool = False
+    """Whether CONFIG works for a few settings, although `refuses` lists it for the others."""
+    info_omits: tuple[str, ...] = ()
+    """Fields that its INFO is known to lack, of those that the checks read."""
 
     @property
     def more_durable(self) -> str:
@@ -149,6 +153,7 @@ PROVIDERS = (
         persistence="file",
         durability="set data persistence to the append-only file in the database's configuration; "
         "the free plan has none",
+        shows_some_settings=True,
     ),
     Provider(
         "upstash",
@@ -161,6 +166,8 @@ PROVIDERS = (
         persistence="built in",
         durability="it stores all data on disk as well",
         bills_commands=True,
+        shows_some_settings=True,
+        info_omits=("blocked_clients", "connected_slaves", "rejected_connections", "role"),
     ),
     Provider(
         "heroku",

@@ -30,11 +30,29 @@ INFO: Mapping[str, Mapping[str, str | None]] = {
     "elasticache-serverless": {"os": "Amazon ElastiCache"}
     | dict.fromkeys(("aof_enabled", "maxmemory", "maxmemory_policy", "maxclients")),
     "memorydb": NO_FILE | {"os": "Amazon MemoryDB"},
-    "upstash": {"upstash_version": "1.13.3", "aof_enabled": None, "used_memory": "0"}
+    "upstash": {"upstash_version": "1.13.3", "used_memory": "0"}
     | {"total_data_size": "2048", "max_data_size": "268435456"},
     **dict.fromkeys(("memorystore", "aiven", "digitalocean"), NO_FILE),
 }
 """The fields that differ from those of a stock server, if well configured; None: it is missing."""
+
+ONLY_FIELDS: Mapping[str, tuple[str, ...]] = {
+    "upstash": (
+        "redis_version", "redis_git_sha1", "redis_build_id", "redis_mode", "connected_clients",
+        "maxclients", "used_memory", "used_memory_human", "maxmemory", "maxmemory_human",
+        "maxmemory_policy", "total_connections_received", "total_commands_processed",
+        "instantaneous_ops_per_sec", "evicted_clients", "expired_keys", "evicted_keys",
+        "keyspace_hits", "keyspace_misses", "total_reads_processed", "total_writes_processed",
+        "db0", "cluster_enabled",
+    ),
+}  # fmt: skip
+"""All the stock fields in a provider's INFO. Upstash's are from a user's copy, of version 1.13."""
+
+ONLY_SETTINGS: Mapping[str, tuple[str, ...]] = {
+    "upstash": ("notify-keyspace-events",),
+    "redis-cloud": ("activerehashing", "hash-max-listpack-entries", "notify-keyspace-events"),
+}
+"""Settings that CONFIG GET shows, of providers that refuse the others. Redis Cloud has more."""
 
 
 class StandIn(socketserver.ThreadingTCPServer):
@@ -47,6 +65,12 @@ class StandIn(socketserver.ThreadingTCPServer):
         self.backend = port
         self.refuses = refuses
         self.info = dict(info)
+        self.only_fields: Sequence[str] | None = None
+        """The fields of the real server's INFO that are passed on; None: all."""
+        self.only_settings: Sequence[str] = ()
+        """The settings that CONFIG GET shows, even if CONFIG is refused."""
+        self.hides_settings_silently = False
+        """Whether CONFIG GET of any other setting gets an empty reply, and not an error."""
         self.wants_keys = False
         self.answers_only: Sequence[str] | None = None
         """The commands that are left once the quota is used up; None: it is not."""
@@ -62,16 +86,30 @@ class StandIn(socketserver.ThreadingTCPServer):
         self.commands.append(name)
         if self.answers_only is not None and name not in self.answers_only:
             return NO_QUOTA
+        if self._is_answered_config_get(words):
+            return None
         if name in self.refuses or " ".join((name, *rest[:1])) in self.refuses:
             return f"ERR unknown command '{name}'"
         if self.wants_keys and name.startswith("eval") and rest[1] == "0":
             return WITHOUT_KEY
         return None
 
+    def _is_answered_config_get(self, words: Sequence[bytes]) -> bool:
+        return _is_config_get(words) and (
+            self.hides_settings_silently or words[2].decode() in self.only_settings
+        )
+
+    def hides_setting(self, words: Sequence[bytes]) -> bool:
+        """Return whether a command is a CONFIG GET that gets an empty reply."""
+        is_silent = self.hides_settings_silently and _is_config_get(words)
+        return is_silent and words[2].decode() not in self.only_settings
+
     def rewritten(self, reply: bytes) -> bytes:
         """Return the reply to INFO with the provider's fields."""
         fields = replies.parse(reply.decode().partition("\r\n")[2].removeprefix("txt:"))
         is_whole = "redis_version" in fields
+        if self.only_fields is not None:
+            fields = {name: value for name, value in fields.items() if name in self.only_fields}
         fields |= {name: it for name, it in self.info.items() if is_whole or name in fields}
         text = "".join(f"{name}:{it}\r\n" for name, it in fields.items() if it is not None).encode()
         return b"$%d\r\n%s\r\n" % (len(text), text)
@@ -94,10 +132,17 @@ class _Relay(socketserver.BaseRequestHandler):
                     if error := self.server.refusal(words):
                         self.request.sendall(f"-{error}\r\n".encode())
                         continue
+                    if self.server.hides_setting(words):
+                        self.request.sendall(b"*0\r\n")
+                        continue
                     real.sendall(packed(words))
                     reply = _reply(answers)
                     is_info = words[0].upper() == b"INFO" and reply[:1] in b"$="
                     self.request.sendall(self.server.rewritten(reply) if is_info else reply)
+
+
+def _is_config_get(words: Sequence[bytes]) -> bool:
+    return len(words) > 2 and [word.lower() for word in words[:2]] == [b"config", b"get"]
 
 
 def _reply(stream: BufferedReader) -> bytes:
@@ -132,4 +177,7 @@ def standing_in(key: str, port: int) -> Iterator[StandIn]:
     info = {} if provider.is_container else {**HIDDEN, **INFO.get(key, {})}
     with refusing(port, *provider.refuses, info=info) as proxy:
         proxy.wants_keys = key == "elasticache-serverless"
+        proxy.only_fields = ONLY_FIELDS.get(key)
+        proxy.only_settings = ONLY_SETTINGS.get(key, ())
+        proxy.hides_settings_silently = key == "upstash"
         yield proxy

@@ -134,7 +134,31 @@ def test_a_well_configured_server_fails_no_check(server, key):
     assert unknown == UNSEEN.get(key, set())
     for check in ("bullmq.features", "bullmq.job", "bullmq.retention", "bullmq.events"):
         assert found[check].verdict is Verdict.PASS
+    assert not [check for check in unknown if "cli info" in found[check].do]
     assert not server.call("KEYS", "*sturdis*")
+
+
+@with_server
+def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
+    with standing_in("upstash", server.port) as proxy:
+        report = verify(proxy.url)
+    found = {finding.check: finding for finding in report.findings}
+    assert report.exit_status == 0
+    assert not [finding for finding in report.findings if "cli info" in finding.do]
+    for check in ("role", "replicas"):
+        assert found[check].verdict is Verdict.NOT_APPLICABLE
+        assert found[check].seen == "Upstash does not report role"
+    assert found["clients"].verdict is Verdict.PASS
+    assert found["clients"].seen.endswith("the provider does not report rejected connections")
+
+
+@with_server
+def test_fields_that_upstash_usually_omits_are_used_if_present(server):
+    with standing_in("upstash", server.port) as proxy:
+        proxy.info |= {"rejected_connections": "3"}
+        clients = observed(proxy, "upstash")["clients"]
+    assert clients.verdict is Verdict.WARN
+    assert clients.seen.endswith("3 were rejected")
 
 
 @pytest.mark.slow

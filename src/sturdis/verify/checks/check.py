@@ -147,6 +147,14 @@ def info(facts: ServerFacts, field: str) -> str:
     if field not in fields:
         if servers.is_dragonfly(fields):
             raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", do))
+        provider = facts.provider
+        if provider is not None and not provider.is_container:
+            # Running INFO again would show the user no more than it has shown us.
+            undecided = not_applicable if field in provider.info_omits else unknown
+            look_elsewhere = f"see the console and metrics of {provider.name}"
+            raise UndecidedError(
+                undecided(f"{provider.name} does not report {field}", look_elsewhere)
+            )
         raise UndecidedError(unknown(f"INFO has no field {field}", do))
     return fields[field]
 

@@ -159,7 +159,8 @@ def offered(do: str, facts: ServerFacts) -> str:
     for command in provider.refuses:
         command_line = facts.commands.redis(*command.split())
         if any(command_line in line for line in lines):
-            refused.append(command.upper())
+            is_partial = command == "config" and provider.shows_some_settings
+            refused.append("CONFIG for most settings" if is_partial else command.upper())
             lines = [line for line in lines if command_line not in line]
     if refused:
         lines.append(

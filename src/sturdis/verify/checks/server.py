@@ -205,15 +205,22 @@ def settings_looked_at() -> tuple[str, ...]:
     return settings_to_read()
 
 
+def _provider_omits(facts: ServerFacts, field: str) -> bool:
+    """Return whether INFO lacks a field, as is normal for the server's provider."""
+    is_expected = facts.provider is not None and field in facts.provider.info_omits
+    return is_expected and field not in facts.seen_info
+
+
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
     connected = number(facts, "connected_clients")
     maxclients = number(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
-    evidence = (
-        f"{connected} of {maxclients} connections, {number(facts, 'blocked_clients')} of them "
-        "blocked"
-    )
+    evidence = f"{connected} of {maxclients} connections"
+    if not _provider_omits(facts, "blocked_clients"):
+        evidence += f", {number(facts, 'blocked_clients')} of them blocked"
     rejected = 0
-    if not is_dragonfly(facts):  # which reports -1
+    if _provider_omits(facts, "rejected_connections"):
+        evidence += "; the provider does not report rejected connections"
+    elif not is_dragonfly(facts):  # which reports -1
         rejected = number(facts, "rejected_connections")
         evidence += f"; {rejected} were rejected"
     do = f"{facts.commands.redis('client', 'list')}    shows who has them; share connections, or "
