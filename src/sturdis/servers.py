@@ -135,6 +135,12 @@ NEWEST_RELAXED_RDB = 12
 _VERSION_LINE = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
 
 
+def newest_known_line(product: Product) -> tuple[int, int]:
+    """Return the major and minor version of the last release line that the tables cover."""
+    line, _rdb_version = NEWEST_RDB[product][-1]
+    return line
+
+
 class Release(Struct, frozen=True):
     """A release of one of the products."""
 
@@ -153,6 +159,11 @@ class Release(Struct, frozen=True):
     def known(self) -> bool:
         """Whether the tables of formats, defects and vulnerabilities cover its release line."""
         return self.version[:2] in dict(NEWEST_RDB[self.product])
+
+    @property
+    def newer_than_tables(self) -> bool:
+        """Whether its release line came after all those that the tables cover."""
+        return self.version[:2] > newest_known_line(self.product)
 
     @property
     def too_old(self) -> bool:
@@ -354,7 +365,7 @@ def reads(server: Release, base: Format) -> bool:
     if valkeys_own and server.product != "valkey":
         return False
     known = NEWEST_RDB[server.product]
-    if server.version[:2] > known[-1][0] and (valkeys_own or server.product == "redis"):
+    if server.newer_than_tables and (valkeys_own or server.product == "redis"):
         return True
     newest = max((rdb for release, rdb in known if release <= server.version[:2]), default=0)
     if server.product == "valkey" and not valkeys_own:

@@ -9,6 +9,8 @@ from sturdis.address import Address
 from sturdis.archive.stream import newer_commands
 from sturdis.archive.stream.parsing import commands
 from sturdis.archive.stream.translation import Translator
+from sturdis.rdb.checksum import crc64
+from sturdis.rdb.records import UnknownTypeError
 from sturdis.rdb.writer import encode_length
 from sturdis.redis.client import Link
 from sturdis.repair.scratch_server import write_commands
@@ -85,6 +87,27 @@ def test_a_hash_of_redis_8_10_gets_the_fields_of_its_template():
     snapshot = b"".join(Translator().snapshot(rdb(b"REDIS0015", template, SELECT_0, job)))
     plain = record(4, b"job", b"\x02", *map(string, (b"data", b"{}", b"name", b"mail")))
     assert snapshot == rdb(b"REDIS0011", SELECT_0, EXPIRY + plain)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("newer", "readable"), [(b"REDIS0017", b"REDIS0011"), (b"VALKEY081", b"VALKEY080")]
+)
+def test_a_newer_format_is_relabelled_only_if_all_its_records_are_known(newer, readable):
+    known = (SELECT_0, jobs(range(2)))
+    assert b"".join(Translator().snapshot(rdb(newer, *known))) == rdb(readable, *known)
+    for unknown in (record(99, b"key", string(b"value")), b"\xe9\x00"):
+        with pytest.raises(UnknownTypeError):
+            b"".join(Translator().snapshot(rdb(newer, *known, unknown)))
+
+
+@pytest.mark.tier("embedded")
+def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
+    body = b"\x00" + string(b"value") + (81).to_bytes(2, "little")
+    payload = body + crc64(body).to_bytes(8, "little")
+    restore = hiredis.pack_command((b"RESTORE", b"key", b"0", payload))
+    value, _expiry = replayed(restore, tmp_path / "embedded")[0, b"key"]
+    assert value == b"value"
 
 
 @pytest.mark.pure

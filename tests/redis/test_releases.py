@@ -133,7 +133,9 @@ def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path
     [
         ("redis 8.8.0", "valkey 9.1.2", False),
         ("redis 8.8.0", "redis 7.0.15", True),
-        ("redis 99.0.0", "valkey 9.1.2", True),
+        ("redis 99.0.0", "valkey 9.1.2", False),
+        ("valkey 99.0.0", "valkey 9.1.2", False),
+        ("redis 99.0.0", "redis 7.0.15", True),
     ],
 )
 def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, installed, is_warned):

@@ -51,12 +51,25 @@ def test_the_tables_name_only_known_lines():
     assert all(Release(product, (*line, 0)).known for product, line in named)
 
 
-@pytest.mark.parametrize(
-    "release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "redis 8.12.0", "valkey 9.2.0"]
-)
-def test_a_line_outside_the_tables_is_unknown(release):
+@pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
+def test_an_older_line_outside_the_tables_is_unknown(release):
     version, defects = judged(servers.release_of(*release.split()))
     assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
+
+
+@pytest.mark.parametrize("release", ["redis 8.12.0", "redis 99.0.1", "valkey 9.2.0"])
+def test_a_version_newer_than_the_tables_passes_and_says_so(release):
+    version, defects = judged(servers.parse_release(release))
+    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert version.do == defects.do == ""
+    assert defects.seen.startswith(f"{release} is newer than the list of known bugs")
+
+
+def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
+    _version, of_redis = judged(servers.parse_release("redis 99.0.0"))
+    _version, of_valkey = judged(servers.parse_release("valkey 99.0.0"))
+    assert "cuts a transaction short" in of_redis.seen
+    assert "cuts a transaction short" not in of_valkey.seen
 
 
 @pytest.mark.slow

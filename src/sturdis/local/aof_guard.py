@@ -198,6 +198,21 @@ def find_newer(path: Path, verdict: "Verdict") -> str:
         return checksum.find_newer(data, verdict)
 
 
+def find_unreadable(path: Path, verdict: "Verdict") -> str:
+    """Return the same as `find_newer`, but nothing if only the RDB's version number is newer."""
+    from sturdis.rdb import checksum, layouts, records
+
+    reason = find_newer(path, verdict)
+    if not layouts.is_newer(verdict.format) or verdict.unchecked:
+        return reason
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        try:
+            checksum.find_end(data)
+        except records.RecordError as error:
+            return f"{reason} ({error})"
+    return ""
+
+
 def newer_base_error(folder: Path) -> DataError | None:
     """Return `data.newer_server` if that explains why a server did not load a data folder."""
     aof_folder = folder / AOF_FOLDER

@@ -45,8 +45,12 @@ class NewerType(NamedTuple):
 
 
 def shared_format(format_: Format) -> Format:
-    """Return the shared format in place of a newer Redis format; any other one unchanged."""
-    return SHARED if format_.magic == "REDIS" and format_.version > SHARED.version else format_
+    """Return the format itself if the embedded server reads it, else the newest that it does.
+
+    Relabelling is safe because the reader rejects every type and opcode that it does not know.
+    """
+    newest = SHARED if format_.magic == "REDIS" else Format("VALKEY", layouts.NEWEST["VALKEY"])
+    return newest if format_.version > newest.version else format_
 
 
 def value_of(reader: Reader, record: Record) -> Value | NewerType | None:
@@ -107,28 +111,32 @@ def module_holds_data(data: Data, record: Record) -> bool:
     return bool(strings)
 
 
+def _dump_format(payload: bytes) -> Format:
+    version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
+    return Format("VALKEY" if version >= _FIRST_OF_VALKEY else "REDIS", version)
+
+
 def read_dump(payload: bytes) -> tuple[Reader, Record]:
     """Return the argument of a RESTORE as the record of a key.
 
     Raises:
         RecordError: It is damaged, or of an unknown type.
     """
-    version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
-    header = str(Format("VALKEY" if version >= _FIRST_OF_VALKEY else "REDIS", version)).encode()
+    header = str(_dump_format(payload)).encode()
     reader = Reader(header + payload[:1] + b"\x01k" + payload[1:-_FOOTER_BYTES])
     return reader, reader.read(records.HEADER_BYTES)
 
 
 def as_dump(payload: bytes, value: Value | None = None) -> bytes:
-    """Convert a newer Redis' DUMP or FUNCTION DUMP payload to the shared format.
+    """Convert a DUMP or FUNCTION DUMP payload to a format that the embedded server reads.
 
-    `value`, if given, replaces its content. Payloads of other servers are returned unchanged.
+    `value`, if given, replaces its content. A payload that it already reads is returned unchanged.
     """
-    version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
-    if not SHARED.version < version < _FIRST_OF_VALKEY:
+    written = _dump_format(payload)
+    if (readable := shared_format(written)) == written:
         return payload
     body = bytes((value.kind,)) + value.content if value else payload[:-_FOOTER_BYTES]
-    body += SHARED.version.to_bytes(2, "little")
+    body += readable.version.to_bytes(2, "little")
     return body + checksum.crc64(body).to_bytes(CHECKSUM_BYTES, "little")
 
 

@@ -116,7 +116,9 @@ def _shown_installed(installed: Sequence[Release]) -> str:
 
 def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:
     """Yield the reasons why an exact restore of a release is not possible on this machine."""
-    is_translated = archived.known and translating_server(installed) is not None
+    # A newer version may write nothing new. If it does, the restore test reports exactly what.
+    may_translate = archived.known or archived.newer_than_tables
+    is_translated = may_translate and translating_server(installed) is not None
     if not is_translated and not any(servers.can_follow(server, archived) for server in installed):
         yield RestoreLimited(
             f"no server on this machine is known to load an archive of {archived}",

@@ -233,7 +233,7 @@ def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[s
     elif not verdict.unchecked:
         yield data.BASE_WITHOUT_CHECKSUM
     has_time = verdict.end < (reading.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
-    if (verdict.unchecked or has_time) and (why := aof_guard.find_newer(path, verdict)):
+    if (verdict.unchecked or has_time) and (why := aof_guard.find_unreadable(path, verdict)):
         yield f"{path} was written by a newer server, and its records were not checked: {why}"
     elif verdict.unchecked:
         yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"

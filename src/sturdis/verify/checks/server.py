@@ -65,16 +65,20 @@ def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
         return passed(f"{release}, of a release line that Sturdis is tested with")
     if release.known:
         return passed(f"{release}, known from its release notes; Sturdis is not tested with it")
+    if release.newer_than_tables:
+        return passed(f"{release}, newer than the versions that Sturdis is tested with")
     return warned(f"{release} is untested", _leave_unknown_line(facts, release))
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
     """Return advice for an unknown release: never a downgrade, which may not load the data."""
-    upgrade = servers.upgrade_for(release)
-    if upgrade is None:
-        return "keep the server, and upgrade Sturdis to a release that knows it"
-    step = restarting(facts, _advice_to_run(upgrade))
+    step = restarting(facts, _advice_to_upgrade(release))
     return f"{step}; for a managed server, see its provider's release notes"
+
+
+def _advice_to_upgrade(release: Release) -> str:
+    upgrade = servers.upgrade_for(release)
+    return "upgrade the server" if upgrade is None else _advice_to_run(upgrade)
 
 
 def _advice_to_run(release: Release) -> str:
@@ -92,6 +96,8 @@ def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     if other := servers.other_product(known(facts.info, facts.commands.redis("info", "server"))):
         return _defects_of_other_product(other)
     release = _release(facts)
+    if release.newer_than_tables:
+        return passed(_describe_newer_version(release, facts))
     if not release.known:
         do = _leave_unknown_line(facts, release)
         return unknown(f"the defects of {release} are not known", do)
@@ -114,12 +120,26 @@ def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
     return warned(evidence, do, problem=problem)
 
 
+def _describe_newer_version(release: Release, facts: ServerFacts) -> str:
+    """Return where the list of known bugs ends, and which data-loss bugs were still open there."""
+    major, minor = servers.newest_known_line(release.product)
+    last_listed = f"{release.product} {major}.{minor}"
+    evidence = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
+    open_bugs = [
+        _described(defect, facts)
+        for defect in servers.of(release.product, release.version)
+        if defect.costs_jobs
+    ]
+    if open_bugs:
+        evidence += f". Not fixed in {last_listed}: {'; '.join(open_bugs)}"
+    return evidence
+
+
 def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -> str:
     """Return the step that ends the vulnerabilities of a release, and its `harmful` defects."""
     is_vulnerable = bool(servers.vulnerabilities(release))
     if not harmful or facts.slots is not None:
-        upgrade = servers.upgrade_for(release)
-        step = "upgrade the server" if upgrade is None else _advice_to_run(upgrade)
+        step = _advice_to_upgrade(release)
         steps = ([step] if is_vulnerable else []) + ([IN_A_CLUSTER] if harmful else [])
         return restarting(facts, ", and ".join(steps))
     upgrade = servers.upgrade_for(release) if is_vulnerable or release.too_old else None
@@ -236,7 +256,7 @@ def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
 SERVER = (
     Check(
         "server.version",
-        "Sturdis knows the server's release",
+        "the server runs a known version, or a newer one",
         "The file formats and defects of other releases are not known.",
         _version,
         problem="Sturdis does not know the server's release",
