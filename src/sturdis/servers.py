@@ -554,7 +554,7 @@ RECOMMENDED: dict[Product, tuple[Version, ...]] = {
     "redis": (
         (6, 2, 24), (7, 2, 16), (7, 4, 11), (8, 2, 10), (8, 4, 6), (8, 6, 7), (8, 8, 3), (8, 10, 2),
     ),
-    "valkey": ((7, 2, 14), (8, 0, 10), (8, 1, 10), (9, 0, 5), (9, 1, 2)),
+    "valkey": ((7, 2, 17), (8, 0, 14), (8, 1, 13), (9, 0, 9), (9, 1, 5)),
 }  # fmt: skip
 """The latest known patch of each maintained line, oldest line first."""
 

@@ -117,8 +117,8 @@ def test_defect_headline_matches_its_evidence(fields, guarded, harm):
 @pytest.mark.parametrize(
     ("version", "cure", "guarded_release"),
     [
-        ("6.2.24", "run valkey 9.1.2 ", "redis 7.2.16"),
-        ("7.0.15", "run valkey 9.1.2 ", "redis 7.2.16"),
+        ("6.2.24", "run valkey 9.1.5 ", "redis 7.2.16"),
+        ("7.0.15", "run valkey 9.1.5 ", "redis 7.2.16"),
         ("7.4.0", "use the Compose file ", "redis 7.4.11"),
         ("8.2.11", "use the Compose file ", "redis 8.2.11"),
     ],

@@ -143,7 +143,9 @@ def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -
         steps = ([step] if is_vulnerable else []) + ([IN_A_CLUSTER] if harmful else [])
         return restarting(facts, ", and ".join(steps))
     upgrade = servers.upgrade_for(release) if is_vulnerable or release.too_old else None
-    guard, fixed = f"{harmful[0].do} with {upgrade or release}", servers.TORN_FIXED
+    guard = f"{harmful[0].do} with {upgrade or release}"
+    # The first version with the fix lacks later security fixes.
+    fixed = servers.upgrade_for(servers.TORN_FIXED) or servers.TORN_FIXED
     # Another product or deployment has another data folder, so even an AOF may be left behind.
     if servers.can_read(fixed, release):
         return may_empty(f"{_advice_to_run(fixed)}, or {guard}")
