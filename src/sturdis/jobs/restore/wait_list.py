@@ -135,7 +135,7 @@ class WaitList:
                 entry.line.place = "" if position is None else to_text(anchor)
                 yield entry
 
-        return batches(entries(), most)
+        return batches(entries(), most, self._to.batch_bytes)
 
     def _write(self, action: Action, condition: str, most: int) -> None:
         for batch in self._batches(condition, most):
