@@ -102,7 +102,7 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
         ClusterError: There are none, or they are not fit for it.
         SpecError: `spec.topology`.
     """
-    if facts.stateful_set(spec) is None:
+    if facts.stateful_set(spec) is None and facts.pod is None:
         raise ClusterError(
             "cluster.not_found",
             f"namespace {spec.namespace} has no statefulset/{spec.name}",
@@ -144,12 +144,21 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
             f"{commands.kubectl('delete', archiver)}    "
             f"{then or 'ends the archiving'}; the archive stays",
         )
-    if facts.earlier_claims and not (facts.pod and manifests.is_ready(facts.pod)):
+    if facts.pod and manifests.is_ready(facts.pod):
+        return
+    if facts.earlier_claims:
         yield ClusterError(
             "cluster.not_serving",
             f"pod/{first} does not serve, and {facts.earlier_claims[0].name} has older data",
             why="only a running server can show the new ones that their volumes are out of date",
             do=f"{commands.sturdis('doctor')}    with topology: single says why; repair that first",
+        )
+    else:
+        yield ClusterError(
+            "cluster.not_serving",
+            f"pod/{first} is not ready, so the change to Sentinel could not finish",
+            why="the two new servers must copy its data before the rollout replaces it",
+            do=f"{commands.sturdis('doctor')}    with topology: single says why; fix that first",
         )
 
 

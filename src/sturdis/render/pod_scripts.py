@@ -53,6 +53,16 @@ class ScriptPaths(Struct, frozen=True):
 IN_A_POD = ScriptPaths()
 
 
+_IN_EARLIER_POD = """\
+# During the change to Sentinel, the pod of the single server already sees this script, but lacks
+# the variables of a group. If its container restarts, it must serve alone until it is replaced.
+if [ -z "${ADDRESSES+set}" ]; then
+set -- --min-replicas-to-write 0
+%sfi
+
+"""
+
+
 def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     """Return the text of `start.sh`, in POSIX sh.
 
@@ -70,11 +80,13 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     users = f"{script_part('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
     parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
     parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
+    alone = "".join(map(script_part, ("alone.sh", "start.sh")))
     if metadata.is_replicated(spec):
         values = chain(values, _sentinel_values(spec, paths))
+        parts.append(_IN_EARLIER_POD % alone)
         parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
     else:
-        parts += map(script_part, ("alone.sh", "start.sh"))
+        parts.append(alone)
     return f"{head}{_assignments(values)}{''.join(parts)}"
 
 

@@ -10,5 +10,5 @@ if [ -n "$acl_file" ]; then (write_acl); fi
 unset REDISCLI_AUTH STURDIS_PASSWORD EXPORTER_PASSWORD PREVIOUS_PASSWORD
 leave_sentinels
 (guard)
-if [ -n "$acl_file" ]; then set -- --aclfile "$acl_file"; fi
+if [ -n "$acl_file" ]; then set -- "$@" --aclfile "$acl_file"; fi
 exec "$server" "$conf" "$@"
