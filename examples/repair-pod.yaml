@@ -14,7 +14,7 @@ spec:
     runAsUser: 999
     runAsGroup: 999
     fsGroup: 999
-    fsGroupChangePolicy: OnRootMismatch
+    fsGroupChangePolicy: Always
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: repair

@@ -10,7 +10,11 @@ rules:
     resources: [nodes]
     verbs: [get, list]
   - apiGroups: [storage.k8s.io]
-    resources: [storageclasses]
+    resources: [storageclasses, csidrivers]
+    verbs: [get]
+  # Before a takeover: whether Kubernetes gives the volume's files to the new user.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
     verbs: [get]
   - apiGroups: [monitoring.coreos.com]
     resources: [prometheuses, prometheusagents]

@@ -126,6 +126,7 @@ CODES: Mapping[str, str] = {
     "cluster.foreign": "the object exists, and Sturdis did not create it",
     "cluster.gitops": "Argo CD or Flux would revert the change",
     "cluster.claim": "the volume claim differs from the spec",
+    "cluster.memory": "the data does not fit into the spec's memory",
     "cluster.storage_class": "no such StorageClass",
     "cluster.not_grown": "the volume was not expanded",
     "cluster.secret": "the password Secret is missing or incomplete",

@@ -57,6 +57,7 @@ CRON_JOB = Kind("batch", "v1", "CronJob", "cronjobs")
 NETWORK_POLICY = Kind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
 DISRUPTION_BUDGET = Kind("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets")
 STORAGE_CLASS = Kind("storage.k8s.io", "v1", "StorageClass", "storageclasses", namespaced=False)
+CSI_DRIVER = Kind("storage.k8s.io", "v1", "CSIDriver", "csidrivers", namespaced=False)
 SERVICE_MONITOR = Kind("monitoring.coreos.com", "v1", "ServiceMonitor", "servicemonitors")
 PROMETHEUS_RULE = Kind("monitoring.coreos.com", "v1", "PrometheusRule", "prometheusrules")
 
@@ -83,6 +84,15 @@ class Ref(Struct, frozen=True):
 def class_of(claim: Manifest | None) -> str:
     """Return the name of a claim's StorageClass; empty: it has none."""
     return str((claim or {"spec": {}})["spec"].get("storageClassName") or "")
+
+
+def claims_of(pod_spec: Mapping[str, Any]) -> dict[str, str]:
+    """Return the claim of each volume of a pod that has one, by the name of the volume."""
+    return {
+        volume["name"]: volume["persistentVolumeClaim"]["claimName"]
+        for volume in pod_spec.get("volumes") or ()
+        if "persistentVolumeClaim" in volume
+    }
 
 
 def selects(service: Manifest, pod: Manifest) -> bool:

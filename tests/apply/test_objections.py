@@ -278,10 +278,15 @@ def _mount(found: Manifest, **more: str) -> None:
     found["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0].update(more)
 
 
+def _rename_volume(found: Manifest, name: str) -> None:
+    _template(found, name)
+    _mount(found, name=name)
+
+
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda found: _template(found, "redis-data"), "redis-data-redis-0"),
+        (lambda found: _rename_volume(found, "redis-data"), "redis-data-redis-0"),
         (lambda found: found["spec"].update(volumeClaimTemplates=[]), "in no claim"),
         (lambda found: found["spec"].update(replicas=3), "3 replicas"),
         (lambda found: _arguments(found, "--dir", "/data/redis"), "--dir /data/redis"),

@@ -61,7 +61,7 @@ def test_without_a_terminal_only_changes_require_confirmation(applying):
 
 def test_manual_change_is_reported_and_reverted_on_confirmation(applying):
     applying.apply()
-    label = "app.kubernetes.io/managed-by"
+    label = "statefulset.kubernetes.io/pod-name"
     patch = {"spec": {"selector": {label: "someone"}}}
     applying.kubectl("patch", "service", "redis", "--type=merge", f"--patch={json.dumps(patch)}")
     error = applying.refused()
@@ -71,7 +71,7 @@ def test_manual_change_is_reported_and_reverted_on_confirmation(applying):
     assert "--adopt" in error["do"]
     applying.apply("--adopt")
     service = applying.get("service", "redis")
-    assert service["spec"]["selector"][label] == "sturdis"
+    assert service["spec"]["selector"] == {label: "redis-0"}
 
 
 def test_a_deployment_with_passwords_serves_and_shows_none(applying):

@@ -153,11 +153,12 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_does_not_adopt_statefulset_with_another_claim_name(applying):
+def test_claim_of_another_name_must_be_in_the_spec(applying):
     by_hand(applying, volume="redis-data")
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"
     assert "redis-data-redis-0; ours is data-redis-0" in error["why"]
+    assert "storage: {existingClaim: redis-data-redis-0, size: 1Gi}" in error["do"]
     assert applying.redis("get", "kept") == "yes"
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from sturdis import liveness, servers
 from sturdis import spec as specs
 from sturdis.apply import archiver as archiver_state
-from sturdis.apply import facts, rewrite, takeover, topology
+from sturdis.apply import facts, rewrite, running_server, takeover, topology
 from sturdis.apply.facts import Facts, Persistence
 from sturdis.apply.hand_over import Group
 from sturdis.apply.passwords import NewSecret
@@ -55,7 +55,7 @@ from sturdis.spec import Spec
 SECONDS = 10.0
 """Longest wait for the server's answer."""
 
-SCRIPT = rf"""{takeover.LOGIN}
+SCRIPT = rf"""{takeover.LOGIN_WITH_INPUT}
 "$cli" INFO persistence 2>&1
 "$cli" INFO server 2>&1
 for name in dir databases {" ".join(OURS)}; do
@@ -80,7 +80,10 @@ def ask_persistence(
         return None
     ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
     try:
-        result = streams.run_program(cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS)
+        password = running_server.secret_password(cluster, spec)
+        result = streams.run_program(
+            cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS, line=password
+        )
     except ClusterError as error:
         return errors.because(error)
     return takeover.parse((result.out or result.err).decode(errors="replace"))
@@ -214,6 +217,11 @@ class Deployment:
         live = found.stateful_set(spec)
         if found.claim is not None:
             found = replace(found, open_transaction=rewrite.look(self.cluster, found.pod))
+        if found.claim is not None or found.pod is not None:
+            found = replace(found, running=running_server.ask(self.cluster, spec, found))
+        if found.claim is not None and takeover.is_pending(spec, found):
+            applies = running_server.applies_fs_group(self.cluster, found.claim)
+            found = replace(found, applies_fs_group=applies)
         if live is None:
             return found
         watcher = (

@@ -68,6 +68,10 @@ class Facts:
     """As `secret_keys`, of the Secret `monitoring.watch.secret`."""
     open_transaction: str | Unseen = ""
     """The transaction of the pod's append-only file that has no EXEC; empty if there is none."""
+    running: "RunningServer | Unseen | None" = None
+    """What the new pod must fit; None if there is no data yet, or the server was not asked."""
+    applies_fs_group: bool | Unseen = True
+    """Whether Kubernetes gives the volume's files to a pod's fsGroup. Read only for a takeover."""
 
     @property
     def adopt_command(self) -> str:
@@ -132,3 +136,30 @@ class Persistence:
     """The values of `dir`, `appendfilename` and `appenddirname`, as far as they are reported."""
     databases: int = DATABASES
     """The `databases` setting."""
+
+
+@dataclass(frozen=True)
+class DataFile:
+    """A file or directory that the server must be able to write."""
+
+    path: str
+    owner: int
+    group: int
+    mode: int
+
+
+@dataclass(frozen=True)
+class RunningServer:
+    """The server in the pod, as it reports itself. Sizes are in bytes."""
+
+    used_memory: int | Unseen
+    maxmemory: int = 0
+    """0 if it has no limit."""
+    policy: str = ""
+    needs_password: bool | None = None
+    """None if it was not asked, as a server that Sturdis rendered is not."""
+    accepts_secret: bool | None = None
+    """Whether it accepts the password of the spec's Secret; None if that was not tried."""
+    user: int | None = None
+    """The user ID of its process, if that is visible."""
+    files: Sequence[DataFile] = ()

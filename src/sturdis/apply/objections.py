@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from sturdis import spec as specs
 from sturdis import units
-from sturdis.apply import takeover, topology
+from sturdis.apply import fit, matching, takeover, topology
 from sturdis.apply.facts import Facts
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.facts import Unseen
@@ -102,12 +102,18 @@ def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisErr
 
 def to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
     """Yield why the spec's pod would not start, or not serve the data of the present one."""
+    for error in _to_new_pod(spec, facts):
+        yield matching.with_lines(error, spec, facts)
+
+
+def _to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
     yield from takeover.foreign_services(spec, facts)
     yield from takeover.takeover_objections(spec, facts)
     yield from takeover.persistence_objections(spec, facts)
     yield from _claim_mismatch(spec, facts)
     yield from takeover.server_objections(spec, facts)
     yield from _incomplete_secret(spec, facts)
+    yield from fit.objections(spec, facts)
 
 
 def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:

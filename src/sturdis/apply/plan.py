@@ -95,6 +95,8 @@ class Plan:
     """Warnings about the plan, including those of the API server's admission control."""
     downtime: str = ""
     """A description of how long writes will pause; empty if no server or proxy restarts."""
+    unchecked: Sequence[str] = ()
+    """What the next pod depends on, but could not be checked. These are among the warnings."""
 
     @property
     def changing(self) -> Sequence[Step]:
@@ -189,7 +191,9 @@ def _bare(value: Any) -> Any:
 def label_step(spec: Spec, facts: Facts) -> Step | None:
     """Return the step that lets the new StatefulSet adopt the existing pod."""
     pod, live = facts.pod, facts.stateful_set(spec)
-    if pod is None or metadata.is_replicated(spec) or (live is not None and owners.is_ours(live)):
+    if pod is None or metadata.is_replicated(spec):
+        return None
+    if live is not None and owners.is_ours(live) and not _is_left_behind(spec, pod):
         return None
     wanted, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
     missing = {key: value for key, value in wanted.items() if labels.get(key) != value}
@@ -203,6 +207,12 @@ def label_step(spec: Spec, facts: Facts) -> Step | None:
     note = "so that the new StatefulSet adopts it"
     patch = {"metadata": {"labels": missing, "uid": _uid(pod)}}
     return Step(Action.LABEL, ref, patch, _uid(pod), changes, note)
+
+
+def _is_left_behind(spec: Spec, pod: Manifest) -> bool:
+    """Return whether a pod has the deployment's claim, and has lost its former StatefulSet."""
+    has_claim = metadata.claim_name(spec) in manifests.claims_of(pod["spec"]).values()
+    return has_claim and not owners.controller(pod)
 
 
 def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:

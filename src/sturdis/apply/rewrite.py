@@ -29,7 +29,7 @@ def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
     container = None if pod is None else takeover.server_container(pod["spec"])
     if pod is None or container is None or takeover.serving_image(pod) is None:
         return Unseen("no server is running")
-    folder = takeover.data_folder(container)
+    folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
     return open_transaction.find(cluster, ref_of(pod), container["name"], folder)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from sturdis import liveness
 from sturdis import spec as specs
-from sturdis.apply import archiver, objections, passwords, plan, rewrite, takeover, topology
+from sturdis.apply import archiver, fit, objections, passwords, plan, rewrite, takeover, topology
 from sturdis.apply import facts as apply_facts
 from sturdis.apply.deployment import Deployment
 from sturdis.apply.facts import Facts
@@ -119,10 +119,13 @@ def prepare(
         topology.refuse_to_prepare(wanted, facts)
         steps = [*rewrite.steps(wanted, facts), *topology.server_steps(wanted, facts)]
         warnings = [*rewrite.warnings(wanted, facts), *topology.warnings(wanted, facts)]
-        if takeover.is_handwritten(wanted, facts):
+        if takeover.is_pending(wanted, facts):
             _prepare_takeover(wanted, facts, steps, warnings)
+        for objection in fit.objections(wanted, facts):
+            raise objection
         downtime = topology.downtime_notice(wanted, facts, steps)
-        planned = Plan(cluster.commands, tuple(steps), tuple(warnings), downtime)
+        unchecked = tuple(fit.unchecked(wanted, facts))
+        planned = Plan(cluster.commands, tuple(steps), (*warnings, *unchecked), downtime, unchecked)
         if not agree(planned):
             return Applied(planned, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
@@ -131,23 +134,26 @@ def prepare(
 
 
 def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
-    """Refuse if the jobs would not be found; else add the label that keeps clients served."""
+    """Refuse if the jobs would not be found; else add the label for the new StatefulSet."""
     for objection in (
+        *takeover.bare_pod(spec, facts),
         *topology.foreign_objections(spec, facts),
         *objections.to_new_pod(spec, facts),
     ):
         raise objection
     warnings += takeover.warnings(spec, facts)
     label = plan.label_step(spec, facts)
+    is_handwritten = takeover.is_handwritten(spec, facts)
     if label and takeover.is_unselected_by_our_labels(spec, facts):
         warnings.append(
-            "the labels that the new Service selects would take the pod from the present one, so "
-            f"run {facts.adopt_command} again as soon as the sync has begun; new connections fail "
-            "until then"
+            "the labels that the new StatefulSet needs would remove the pod from the present "
+            f"Service, so run {facts.adopt_command} again once the sync has replaced that Service"
         )
     elif label:
         steps.append(label)
-    warnings.append(f"after the push, {'; '.join(hand_over.takeover_steps(spec, facts.commands))}")
+    if is_handwritten:
+        next_steps = hand_over.takeover_steps(spec, facts.commands)
+        warnings.append("after the push:" + "".join(f"\n  {step}" for step in next_steps))
 
 
 def _rollout_seconds(spec: Spec) -> float:
@@ -171,7 +177,9 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
         steps = topology.try_tools_image(spec, facts, steps)
     rights.refuse_unallowed(live.missing(plan.rights(steps)), commands)
     missing = live.missing(apply_facts.optional_rights(spec))
+    unchecked = tuple(fit.unchecked(spec, facts))
     warnings = (
+        *unchecked,
         *access_warnings(spec),
         *topology.warnings(spec, facts),
         *plan.policy_warnings(spec, facts),
@@ -180,7 +188,7 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
         *live.warnings(),
         *(f"reports may be incomplete without the right to {right}" for right in missing),
     )
-    return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps))
+    return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps), unchecked)
 
 
 def _tried(step: Step, facts: Facts, live: Deployment) -> Step:

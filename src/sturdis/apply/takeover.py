@@ -7,11 +7,11 @@ from typing import Any
 
 from sturdis import replies, servers
 from sturdis import spec as specs
-from sturdis.apply.facts import Facts, Persistence
+from sturdis.apply.facts import Facts, Persistence, RunningServer
 from sturdis.errors import ClusterError, DataError
 from sturdis.facts import Unseen
 from sturdis.kubernetes import owners
-from sturdis.manifests import SERVICE, Manifest, Ref
+from sturdis.manifests import SERVICE, Manifest, Ref, claims_of
 from sturdis.render import metadata, workload
 from sturdis.servers import MoveVerdict, ServerMove
 from sturdis.spec import Spec
@@ -29,6 +29,16 @@ def is_handwritten(spec: Spec, facts: Facts) -> bool:
     return live is not None and not metadata.is_rendered(live)
 
 
+def is_pending(spec: Spec, facts: Facts) -> bool:
+    """Return whether a takeover is still to come, or its old pod has not been replaced yet."""
+    if is_handwritten(spec, facts):
+        return True
+    if facts.pod is None:
+        return False
+    labels = facts.pod["metadata"].get("labels") or {}
+    return not metadata.selector(spec).items() <= labels.items()
+
+
 def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     """Yield why our server would not find the data of the existing StatefulSet."""
     live = facts.stateful_set(spec)
@@ -39,18 +49,16 @@ def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             spec, f"it has {live['spec']['replicas']} replicas",
             f"scale it to 1 first, and keep the data on {metadata.pod_name(spec)}",
         )  # fmt: skip
-    templates = [
-        template["metadata"]["name"] for template in live["spec"].get("volumeClaimTemplates") or ()
-    ]
-    claims = _claims(spec, live, templates)
-    if metadata.claim_name(spec) not in claims:
-        yield _other_claim(spec, facts, claims)
+    pod_spec = live["spec"]["template"]["spec"]
+    claim = data_claim(spec, live)
+    if claim != metadata.claim_name(spec):
+        yield _other_claim(spec, facts, claim)
         return
     mounts = [
         (container, mount)
-        for container in live["spec"]["template"]["spec"]["containers"]
+        for container in pod_spec["containers"]
         for mount in container.get("volumeMounts") or ()
-        if mount["name"] == VOLUME
+        if mount["name"] == data_volume(pod_spec)
     ]
     for container, mount in mounts:
         if why := _why_not_found(container, mount):
@@ -68,12 +76,10 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if facts.pod is None or live is not None or owners.controller(facts.pod):
         return
     wanted, pod = metadata.claim_name(spec), metadata.pod_name(spec)
-    claims = {
-        volume["name"]: volume["persistentVolumeClaim"]["claimName"]
-        for volume in facts.pod["spec"].get("volumes") or ()
-        if "persistentVolumeClaim" in volume
-    }
-    if claims.get(VOLUME) != wanted:
+    claims = claims_of(facts.pod["spec"])
+    # A StatefulSet with a claim template adopts only a pod whose volume has the template's name.
+    volume = data_volume(facts.pod["spec"]) if spec.storage.existing_claim else VOLUME
+    if claims.get(volume) != wanted:
         delete = facts.commands.kubectl("delete", "pod", pod)
         held = f"in claim {', '.join(claims.values())}" if claims else "in no claim"
         yield ClusterError(
@@ -137,7 +143,10 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
         yield f"it belongs to the Helm release {release}, whose next upgrade would revert this"
     containers = live["spec"]["template"]["spec"]["containers"]
     words = [word for container in containers for word in _command_line(container)]
-    if spec.access.password_secret is None and any("requirepass" in word for word in words):
+    has_password = any("requirepass" in word for word in words)
+    if isinstance(facts.running, RunningServer) and facts.running.needs_password is not None:
+        has_password = facts.running.needs_password
+    if spec.access.password_secret is None and has_password:
         yield "the running server requires a password; with this spec it would not"
 
 
@@ -157,22 +166,51 @@ def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> st
     return ""
 
 
-def _claims(spec: Spec, live: Manifest, templates: list[str]) -> list[str]:
-    """Return the claims of the existing StatefulSet's pod."""
-    return [f"{name}-{metadata.pod_name(spec)}" for name in templates] or [
-        volume["persistentVolumeClaim"]["claimName"]
-        for volume in live["spec"]["template"]["spec"].get("volumes") or ()
-        if "persistentVolumeClaim" in volume
+def data_volume(pod_spec: Mapping[str, Any]) -> str:
+    """Return the name of the volume that holds a server's data, in a pod or a pod template."""
+    declared = {volume["name"] for volume in pod_spec.get("volumes") or ()}
+    claims = claims_of(pod_spec)
+    # In a StatefulSet, a volume that is mounted but not declared comes from a claim template.
+    persistent = [
+        mount
+        for container in pod_spec.get("containers") or ()
+        for mount in container.get("volumeMounts") or ()
+        if mount["name"] in claims or mount["name"] not in declared
     ]
+    at_usual_path = [
+        mount for mount in persistent if mount["mountPath"].rstrip("/") == metadata.DATA_FOLDER
+    ]
+    with_our_name = [mount for mount in persistent if mount["name"] == VOLUME]
+    candidates = (*at_usual_path, *with_our_name, *persistent)
+    return str(candidates[0]["name"]) if candidates else VOLUME
 
 
-def _other_claim(spec: Spec, facts: Facts, claims: list[str]) -> ClusterError:
+def data_claim(spec: Spec, stateful_set: Manifest) -> str:
+    """Return the claim with the data of a StatefulSet's first pod; empty if it has none."""
+    if template := data_template(stateful_set):
+        return f"{template['metadata']['name']}-{metadata.pod_name(spec)}"
+    pod_spec = stateful_set["spec"]["template"]["spec"]
+    return claims_of(pod_spec).get(data_volume(pod_spec), "")
+
+
+def data_template(stateful_set: Manifest) -> Manifest | None:
+    """Return the claim template of a StatefulSet's data volume, if it has one."""
+    volume = data_volume(stateful_set["spec"]["template"]["spec"])
+    templates = stateful_set["spec"].get("volumeClaimTemplates") or ()
+    return next((item for item in templates if item["metadata"]["name"] == volume), None)
+
+
+def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
     wanted = metadata.claim_name(spec)
-    where = f"in claim {', '.join(claims)}" if claims else "in no claim, and loses it with the pod"
+    if not claim:
+        why = f"it keeps its data in no claim, and loses it with the pod; ours is {wanted}"
+        return refused(spec, why, _migration(spec, facts))
     return refused(
-        spec, f"it keeps its data {where}; ours is {wanted}, and a claim cannot be renamed",
-        _migration(spec, facts),
-    )  # fmt: skip
+        spec,
+        f"it keeps its data in claim {claim}; ours is {wanted}, and a claim cannot be renamed",
+        f"set storage.existingClaim: {claim} in the spec. That rules out topology: sentinel; if "
+        f"you will need it, {_migration(spec, facts)}",
+    )
 
 
 def refused(spec: Spec, why: str, do: str) -> ClusterError:
@@ -230,17 +268,18 @@ def serving_image(pod: Manifest | None) -> str | None:
 
 def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Return the container that mounts the data volume; None if there is none."""
+    volume = data_volume(pod_spec)
     for container in pod_spec.get("containers") or ():
         mounts = container.get("volumeMounts") or ()
-        if any(mount["name"] == VOLUME for mount in mounts):
+        if any(mount["name"] == volume for mount in mounts):
             server: Mapping[str, Any] = container
             return server
     return None
 
 
-def data_folder(container: Mapping[str, Any]) -> str:
+def data_folder(container: Mapping[str, Any], volume: str = VOLUME) -> str:
     """Return where the server's container mounts the data volume."""
-    mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == VOLUME)
+    mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume)
     return str(next(mounts)).rstrip("/")
 
 
@@ -267,6 +306,14 @@ LOGIN = """\
 if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
 cli=$(command -v redis-cli || echo valkey-cli)"""
 """Takes the password from the container's environment, where common Helm charts put it."""
+
+LOGIN_WITH_INPUT = f"""\
+IFS= read -r offered
+{LOGIN}
+if [ -n "$offered" ] && [ "$("$cli" PING 2>/dev/null)" != PONG ]; then
+  export REDISCLI_AUTH="$offered"
+fi"""
+"""Like `LOGIN`, but falls back to a password on standard input: that of the spec's Secret."""
 
 OURS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
 """Settings by which our server finds its files, with their defaults."""
@@ -309,14 +356,15 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     container = server_container(pod_spec)
     if container is None:
         yield refused(
-            spec, f"no container mounts its volume {VOLUME}, so its data is not there",
+            spec, "no container mounts a persistent volume, so its data is not in a claim",
             _migration(spec, facts),
         )  # fmt: skip
         return
     if _has_single_file(facts, container):
         yield _single_file(spec, facts, container)
     if isinstance(facts.persistence, Persistence):
-        yield from _wrong_persistence(spec, facts, container, facts.persistence)
+        folder = data_folder(container, data_volume(pod_spec))
+        yield from _wrong_persistence(spec, facts, container, facts.persistence, folder)
     elif not _is_on_by_arguments(container):
         why = facts.persistence.reason if facts.persistence else "it does not run"
         yield refused(
@@ -355,9 +403,9 @@ def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> b
 
 
 def _wrong_persistence(
-    spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence
+    spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence, folder: str
 ) -> Iterator[ClusterError]:
-    ours = {"dir": data_folder(container), **OURS}
+    ours = {"dir": folder, **OURS}
     for name, value in persistence.settings.items():
         if value.rstrip("/") != ours[name]:
             yield refused(

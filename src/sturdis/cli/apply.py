@@ -209,7 +209,10 @@ def _step_text(step: "Step") -> str:
 def _prepared_text(plan: "Plan") -> str:
     from sturdis.apply.plan import Action
 
-    text = "ready    for the spec\nnext     render, if you have not yet; then commit and push"
+    verdict = "ready    for the spec"
+    if plan.unchecked:
+        verdict = "unknown  whether the new pod will start and serve; see the warnings above"
+    text = f"{verdict}\nnext     render, if you have not yet; then commit and push"
     if any(step.action is Action.HAND_OVER for step in plan.steps):
         text += "; to keep three servers instead, run this again with topology: sentinel"
     return text
@@ -292,4 +295,5 @@ def _values(spec: "Spec", applied: "Applied") -> dict[str, object]:
         ],
         "downtime": applied.plan.downtime or None,
         "warnings": list(applied.plan.warnings),
+        "unchecked": list(applied.plan.unchecked),
     }

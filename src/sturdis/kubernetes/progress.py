@@ -84,8 +84,10 @@ def stage(state: DeploymentState) -> str:
         return "Kubernetes has not processed the StatefulSet yet"
     if pod is None:
         return "the pod has not been created yet"
-    if pod["metadata"].get("deletionTimestamp") or not is_current(stateful_set, pod):
+    if pod["metadata"].get("deletionTimestamp"):
         return "the previous pod is terminating"
+    if not is_current(stateful_set, pod):
+        return "the previous pod has not been replaced yet"
     return _pod_stage(state, pod)
 
 

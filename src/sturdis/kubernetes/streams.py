@@ -140,9 +140,15 @@ class ProgramResult:
 
 
 def run_program(
-    cluster: Cluster, pod: Ref, container: str, command: Sequence[str], *, seconds: float
+    cluster: Cluster,
+    pod: Ref,
+    container: str,
+    command: Sequence[str],
+    *,
+    seconds: float,
+    line: bytes | None = None,
 ) -> ProgramResult:
-    """Run a program without input, and return its output.
+    """Run a program, and return its output.
 
     Args:
         cluster: The cluster.
@@ -150,20 +156,27 @@ def run_program(
         container: The container's name.
         command: The program and its arguments, without a shell.
         seconds: The timeout. The program is left running after it.
+        line: A line for its standard input. Unlike arguments, it does not reach the audit log.
 
     Raises:
         ClusterError: The user may not do that, the container is not running, or time ran out.
     """
     params = [("command", word) for word in command]
     params += [("container", container), ("stdout", "true"), ("stderr", "true")]
+    if line is not None:
+        params.append(("stdin", "true"))
     output = {STDOUT: b"", STDERR: b"", ENDING: b""}
     make_error = functools.partial(exec_failed, cluster.commands, pod, container)
     deadline = time.monotonic() + seconds
     with open_stream(cluster, pod, "exec", params) as stream:
+        unsent = b"" if line is None else stream.encode(STDIN, line + b"\n")
         ended = False
         while not ended and not output[ENDING]:
             try:
                 remaining = max(0.001, deadline - time.monotonic())
+                if unsent:
+                    stream.network.write(unsent, timeout=remaining)
+                    unsent = b""
                 received = stream.network.read(READ_BYTES, timeout=remaining)
                 messages, answer, ended = stream.decode(received)
                 stream.network.write(answer, timeout=remaining)

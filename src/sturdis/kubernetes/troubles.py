@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from sturdis import servers
 from sturdis.commands import Commands
 from sturdis.invocation import sturdis
-from sturdis.manifests import Manifest
+from sturdis.manifests import Manifest, claims_of
 from sturdis.render import metadata
 
 
@@ -51,7 +51,7 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
         ),
     ),
     (
-        r"Can't open or create append-only dir|(?:/data|AOF|append only).*(?:denied|Read-only)",
+        r"Can't open or create append-only dir|(?:/data|AOF|append.only).*(?:denied|Read-only)",
         LogMeaning(
             "the server may not write to its volume",
             "make it writable for group 999: the volume's driver must support fsGroup",
@@ -233,14 +233,31 @@ def _is_owned(state: DeploymentState, pod: Manifest) -> bool:
 
 
 def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
-    event = latest(state, state.stateful_set, "FailedUpdate", "FailedCreate")
-    if event is not None:
-        name = pod["metadata"]["name"]
+    name = pod["metadata"]["name"]
+    if missing := _missing_labels(state, pod):
+        label = commands.kubectl("label", "pod", name, "--overwrite", *missing)
+        yield Trouble(
+            "pod", f"the StatefulSet cannot take over pod {name}",
+            f"the pod belongs to no StatefulSet, and lacks the labels {', '.join(missing)}",
+            f"{label}    the StatefulSet then replaces the pod, and keeps its volume",
+        )  # fmt: skip
+    elif event := latest(state, state.stateful_set, "FailedUpdate", "FailedCreate"):
         delete = commands.kubectl("delete", "pod", name)
         yield Trouble(
             "pod", f"the StatefulSet cannot take over pod {name}", event["message"],
             f"save the pod's data, then {delete}. The StatefulSet creates its own pod",
         )  # fmt: skip
+
+
+def _missing_labels(state: DeploymentState, pod: Manifest) -> list[str]:
+    """Return the labels that a pod needs to be adopted, if it has no owner and has the claim."""
+    if state.stateful_set is None or state.claim is None or pod["metadata"].get("ownerReferences"):
+        return []
+    if state.claim["metadata"]["name"] not in claims_of(pod["spec"]).values():
+        return []
+    labels = pod["metadata"].get("labels") or {}
+    selector = state.stateful_set.get("spec", {}).get("selector", {}).get("matchLabels", {})
+    return [f"{key}={value}" for key, value in selector.items() if labels.get(key) != value]
 
 
 def _claim_troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:

@@ -90,8 +90,10 @@ def secret_of(stateful_set: Manifest) -> str | None:
 def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     """Return the steps after a rendered tree was pushed in the place of a handwritten one."""
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
+    prepare = commands.sturdis("apply", "--prepare")
     return (
         f"wait until the sync has failed on the StatefulSet, then: {orphan}",
+        f"if the pod has been replaced since it was prepared, label the new one: {prepare}",
         f"if Argo CD has stopped retrying by then, press Sync, or: argocd app sync {spec.name}",
     )
 

@@ -140,7 +140,12 @@ def pod_name(spec: Spec, number: int = 0) -> str:
 
 def pod_selector(spec: Spec, number: int = 0) -> dict[str, str]:
     """Return the labels that select one of the deployment's pods."""
-    return selector(spec) | {"statefulset.kubernetes.io/pod-name": pod_name(spec, number)}
+    return selector(spec) | pod_name_selector(spec, number)
+
+
+def pod_name_selector(spec: Spec, number: int = 0) -> dict[str, str]:
+    """Return the label that any StatefulSet gives its pod, also one that Sturdis did not write."""
+    return {"statefulset.kubernetes.io/pod-name": pod_name(spec, number)}
 
 
 def claim_name(spec: Spec, number: int = 0) -> str:

@@ -34,7 +34,8 @@ def service(spec: Spec) -> Manifest:
     It leads to the proxy if there is one. Several servers without one offer only their sentinels.
     """
     if not metadata.has_proxy(spec) and not metadata.is_replicated(spec):
-        return _to_pod(spec, 0, spec.name)
+        # By name alone, so that clients also reach the pod of a StatefulSet that is taken over.
+        return _to_pod(spec, metadata.pod_name_selector(spec), spec.name)
     routing: Manifest = {"selector": metadata.proxy_selector(spec), "ports": client_ports(spec)}
     if not metadata.has_proxy(spec):
         routing = {"publishNotReadyAddresses": True, "selector": metadata.selector(spec)}
@@ -54,10 +55,11 @@ def pod_service(spec: Spec, number: int) -> Manifest:
 
     Its address stays while the pod is replaced, and refuses connections while there is none.
     """
-    return _to_pod(spec, number, metadata.pod_name(spec, number), metadata.MEMBER)
+    selector = metadata.pod_selector(spec, number)
+    return _to_pod(spec, selector, metadata.pod_name(spec, number), metadata.MEMBER)
 
 
-def _to_pod(spec: Spec, number: int, name: str, component: str = "") -> Manifest:
+def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = "") -> Manifest:
     """Return a Service that leads to one pod, also while that is not ready.
 
     An exporter that does not start makes the pod unready, and must not cut the clients off. And
@@ -70,7 +72,7 @@ def _to_pod(spec: Spec, number: int, name: str, component: str = "") -> Manifest
         spec={
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
-            "selector": metadata.pod_selector(spec, number),
+            "selector": selector,
             "ports": client_ports(spec),
         },
     )

@@ -236,7 +236,8 @@ def served_port(spec: Spec, service: "LiveObject" = None) -> int:
         service: The Service in the cluster, if known: earlier releases rendered no proxy.
     """
     selector = service["spec"].get("selector") if isinstance(service, dict) else None
-    is_direct = selector in (metadata.selector(spec), metadata.pod_selector(spec))
+    direct = (metadata.selector, metadata.pod_selector, metadata.pod_name_selector)
+    is_direct = any(selector == select(spec) for select in direct)
     return REDIS_PORT if metadata.has_proxy(spec) and not is_direct else client_port(spec)
 
 

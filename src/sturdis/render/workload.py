@@ -285,7 +285,9 @@ def own_volumes(spec: Spec, config: str) -> list[Manifest]:
 
 def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
     """Return a pod's security context, which Pod Security `restricted` admits."""
-    owner = {"fsGroup": user, "fsGroupChangePolicy": "OnRootMismatch"} if owns_volume else {}
+    # OnRootMismatch would skip files that another user wrote into a volume of the right group.
+    # The volume has only a few files, so visiting them all costs nothing.
+    owner = {"fsGroup": user, "fsGroupChangePolicy": "Always"} if owns_volume else {}
     return {
         "runAsNonRoot": True,
         "runAsUser": user,

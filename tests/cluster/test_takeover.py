@@ -1,0 +1,197 @@
+"""A handwritten deployment is taken over with one restart and no lost job, or refused beforehand.
+
+A refusal has a true reason, and its advice works. `kubectl apply` is a stand-in for Argo CD's
+sync here; test_takeover_gitops.py has the real one.
+"""
+
+import json
+import random
+import re
+import time
+from dataclasses import dataclass
+
+import pytest
+import yaml
+
+from tests.cluster.applying import Applying, typed
+from tests.cluster.handwritten import PASSWORD, REDIS_7, SECRET, VALKEY, Handwritten
+from tests.cluster.plain_client import PlainClient
+from tests.support.servers import wait_until
+
+POD = "redis-0"
+MOMENTS = ("never", "after prepare", "after the push", "after the StatefulSet is deleted")
+
+
+@dataclass(frozen=True)
+class Case:
+    old: Handwritten
+    profile: str
+    route: str
+    replaced: str
+    """When the old pod is deleted, as by a drain."""
+
+
+def generated(seed):
+    draw = random.Random(seed)  # noqa: S311
+    route = "adopt" if seed % 3 == 0 else "git"
+    moments = MOMENTS[:2] if route == "adopt" else MOMENTS
+    profile = draw.choice(("plain", "full"))
+    return Case(Handwritten.generated(draw), profile, route, moments[seed % len(moments)])
+
+
+CASES = [
+    pytest.param(
+        Case(Handwritten(user=0, volume="redis-data"), "plain", "git", "after prepare"),
+        id="root-with-fsgroup",
+    ),
+    pytest.param(
+        Case(
+            Handwritten(user=1000, data_megabytes=90, image=REDIS_7, password="argument"),
+            "full", "adopt", "never",
+        ),
+        id="too-large-with-password",
+    ),
+    *(pytest.param(generated(n), id=f"seed-{n}", marks=pytest.mark.thorough) for n in range(12)),
+]  # fmt: skip
+
+
+def true_reasons(old):
+    """Return what refusals may say about a deployment, given the test's first spec."""
+    reasons = {
+        "cannot be renamed": old.volume != "data",
+        "requests 2Gi": old.size != "1Gi",
+        "has the storage class": old.is_host_path,
+        "ignores fsGroup": old.is_host_path and old.user != 999,
+        "does not fit": old.data_megabytes > 69,
+        "redis-0 runs valkey": old.image == VALKEY,
+        "remove the password": old.password,
+        "Secret redis-passwords": old.password,
+    }
+    return [reason for reason, is_true in reasons.items() if is_true]
+
+
+class Takeover:
+    def __init__(self, applying: Applying, case: Case):
+        self.applying, self.case = applying, case
+        self.sections = {"profile": case.profile, "access": {}}
+        self.refusals = []
+        self.old_pods = {self.pod()["metadata"]["uid"]}
+        applying.spec(**self.sections)
+
+    def pod(self):
+        return self.applying.get("pod", POD)
+
+    def redis(self, *words):
+        login = ("--no-auth-warning", "-a", PASSWORD) if self.case.old.password else ()
+        return self.applying.redis(*login, *words)
+
+    def until_accepted(self, *words):
+        """Run apply, and follow the advice of each refusal."""
+        while (done := self.applying.run("--yes", "--json", *words)).returncode:
+            assert PASSWORD not in done.stdout + done.stderr
+            error = json.loads(done.stdout)["error"]
+            said = f"{error['what']}: {error['why']}"
+            assert any(reason in said for reason in true_reasons(self.case.old)), error
+            assert said not in self.refusals, error
+            assert self.pod()["metadata"]["uid"] in self.old_pods
+            self.refusals.append(said)
+            self.follow(error["do"])
+        return json.loads(done.stdout)
+
+    def follow(self, advice):
+        folder = self.applying.folder
+        if lines := re.findall(r"(?m)^  (\w+: \{.*\})$", advice):
+            current = yaml.safe_load((folder / "sturdis.yaml").read_text())
+            for section, keys in yaml.safe_load("\n".join(lines)).items():
+                self.sections[section] = current[section] | keys
+            self.applying.spec(**self.sections)
+        elif "put it into the key password" in advice:
+            secret = ("secret", "generic", "redis-passwords", f"--from-literal=password={PASSWORD}")
+            self.applying.kubectl("create", *secret)
+        else:
+            done = typed(advice.partition("    ")[0], folder)
+            assert done.returncode == 0, done.stderr
+
+    def replace_pod(self, moment):
+        """Delete the old pod if that is due. Return whether another old one has taken its place."""
+        if moment != self.case.replaced:
+            return False
+        self.applying.kubectl("delete", "pod", POD)
+        # From the push on, the namespace admits no root pod.
+        is_refused = moment == "after the push" and self.case.old.user == 0
+        if is_refused or moment == "after the StatefulSet is deleted":
+            return False
+        self.applying.cluster.wait_ready(self.applying.namespace, POD)
+        self.old_pods.add(self.pod()["metadata"]["uid"])
+        return True
+
+    def sync(self):
+        """Apply the rendered objects, and return whether all were accepted."""
+        spec = str(self.applying.folder / "sturdis.yaml")
+        rendered = self.applying.sturdis("render", "--spec", spec, "--stdout")
+        assert rendered.returncode == 0, rendered.stderr
+        objects = [
+            o for o in yaml.safe_load_all(rendered.stdout) if "coreos" not in o["apiVersion"]
+        ]
+        words = ("apply", "--server-side", "--force-conflicts", "--field-manager=git", "-f", "-")
+        done = self.applying.cluster.try_kubectl(*words, given=yaml.safe_dump_all(objects))
+        return done.returncode == 0
+
+    def by_adoption(self):
+        self.until_accepted("--adopt", "--dry-run")
+        self.replace_pod("after prepare")
+        assert self.until_accepted("--adopt")["serves"]
+
+    def through_git(self):
+        self.until_accepted("--prepare")
+        lacks_labels = self.replace_pod("after prepare")
+        assert not self.sync()  # a StatefulSet's selector cannot be changed
+        self.require_endpoint()
+        lacks_labels |= self.replace_pod("after the push")
+        self.applying.kubectl("delete", "statefulset", "redis", "--cascade=orphan")
+        self.replace_pod("after the StatefulSet is deleted")
+        assert self.sync()
+        if lacks_labels:
+            self.require_endpoint()
+            steps = self.until_accepted("--prepare")["steps"]
+            assert [step["action"] for step in steps] == ["label"]
+        self.applying.kubectl("rollout", "status", "statefulset/redis", "--timeout=180s")
+
+    def require_endpoint(self):
+        """Check that a new connection through the Service reaches a server."""
+        self.applying.cluster.wait_routed(self.applying.namespace, POD, "redis")
+        assert self.applying.get("service", "redis")["spec"]["selector"].items() <= (
+            self.pod()["metadata"]["labels"].items()
+        )
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_it_is_taken_over_or_refused_with_advice_that_works(case, cluster, namespace, home, tell):
+    if case.old.is_host_path and not cluster.node_faults:
+        pytest.skip("a hostPath volume needs the nodes of this machine")
+    with case.old.volume_in(cluster, namespace):
+        cluster.apply(*case.old.objects(namespace), namespace=namespace)
+        cluster.wait_ready(namespace, POD)
+        takeover = Takeover(Applying(cluster, namespace, home), case)
+        client = PlainClient(cluster, namespace)
+        client.start(SECRET if case.old.password else None)
+        for number in range(case.old.data_megabytes // 10):
+            takeover.redis("setrange", f"cache:{number}", "10000000", "x")
+        began = time.time()
+
+        takeover.by_adoption() if case.route == "adopt" else takeover.through_git()
+
+        wait_until(lambda: len(takeover.pod()["spec"]["containers"]) == 2, "the new pod", every=1)
+        cluster.wait_ready(namespace, POD)
+        client.wait_flowing(time.time())
+        assert client.lost(POD) == set()
+        assert not client.events("refused")
+        assert takeover.redis("exists", "cache:0") == str(int(case.old.data_megabytes > 0))
+        assert takeover.redis("bgrewriteaof").startswith("Background")
+        statuses = takeover.pod()["status"]["containerStatuses"]
+        assert [status["restartCount"] for status in statuses] == [0, 0]
+        events = takeover.applying.get("events", f"--field-selector=involvedObject.name={POD}")
+        pods = {event["involvedObject"]["uid"] for event in events["items"]}
+        assert len(pods - takeover.old_pods) == 1
+        gap = client.longest_gap(began)
+        tell(f"takeover of {case}: {len(takeover.refusals)} refusals, longest gap {gap:.0f} s")
