@@ -5,7 +5,14 @@ import shutil
 import time
 from pathlib import Path
 
-from tests.promises import backup_samples, compose, jobs, journal_samples, watch_sample
+from tests.promises import (
+    activity_samples,
+    backup_samples,
+    compose,
+    jobs,
+    journal_samples,
+    watch_sample,
+)
 from tests.promises.build import EMBEDDED
 
 HERE = Path(__file__).parent
@@ -48,6 +55,8 @@ def write(build):
         journal_samples.write(build)
         watch_sample.write_silenced(build)
         _plain_tree(build)
+    if "--thrifty" in build.attempt("archive", "run", "--help").stdout:
+        activity_samples.write(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)

@@ -1,0 +1,101 @@
+"""Promise 2 for journals of flows and losses, the retries that `watch` counts, and removals."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+import redis
+
+from sturdis import formats
+from sturdis.archive.exports.journal import segments
+from sturdis.archive.exports.records import Record
+from sturdis.archive.lease import ArchiverRecord
+from sturdis.archive.stores.folder_store import FolderStore
+from sturdis.target import RunningUp
+from sturdis.watch.history import History
+from sturdis.watch.observer import Stored
+from sturdis.watch.state import State
+from tests.promises import jobs
+from tests.promises.activity_samples import FLOW_QUEUE, REMOVAL_RECORD
+from tests.promises.build import EMBEDDED
+from tests.promises.journal_samples import json_lines
+from tests.promises.stored import having, missing, of_jobs
+
+
+@having("journaled-flows")
+def test_a_flow_the_job_order_and_schedulers_are_restored_from_the_journal(stored):
+    stored.run("archive", "verify", "journaled-flows")
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        restore = ("restore", "journaled-flows", "--all-queues", "--into", url)
+        stored.run(*restore, "--yes", "--no-pause")
+        found = of_jobs(jobs.contents(url), FLOW_QUEUE)
+    expected = of_jobs(stored.expected("journaled-flows"), FLOW_QUEUE)
+    # A journal does not store completed jobs. The child's result is in its parent's keys.
+    (completed_child,) = expected.pop(f"bull:{FLOW_QUEUE}:completed")
+    del expected[f"bull:{FLOW_QUEUE}:{completed_child}"]
+    assert any(key.endswith(":processed") for key in expected)
+    stored.hold(missing(expected, found, "journaled-flows"))
+    stored.hold(f"{key} was not on the server" for key in found.keys() - expected.keys())
+
+
+@having("journaled-losses")
+def test_an_obliterate_and_an_eviction_in_the_journal_are_reported(stored):
+    stored.run("archive", "verify", "journaled-losses")
+    status = stored.json("archive", "status", "journaled-losses", statuses=(0, 1))
+    expected = stored.expected("journaled-losses")
+    assert expected
+    stored.hold(missing(expected, status["losses"], "losses"))
+
+
+@having("journaled-flows")
+@pytest.mark.parametrize("name", ["journaled-flows", "journaled-losses"])
+def test_every_field_of_a_backup_in_export_mode_is_read(stored, name):
+    folder = stored.folder / name
+    store = FolderStore(folder)
+    segment_names = segments.stored_since(store, 0)
+    assert len(segment_names) == len([*folder.glob("journal/*")]) > 0
+    for segment in segments.read(store, segment_names):
+        written = json_lines(folder / segment.name)
+        stored.hold_fields(written, [segment.header, *segment.blocks], segment.name)
+    for path in folder.glob("exports/*.json"):
+        hold_file(stored, path, Record)
+    (lease,) = json_lines(folder / "archiver.json.zst")
+    stored.hold_fields(lease, formats.decode(formats.encode(lease), ArchiverRecord), "archiver")
+
+
+def hold_file(stored, path, record_type):
+    content = path.read_bytes()
+    stored.hold_fields(json.loads(content), formats.decode(content, record_type), path.name)
+
+
+@having("retries")
+@pytest.mark.parametrize("name", ["retries", "digested"])
+def test_every_field_that_watch_has_stored_is_read(stored, name):
+    """`watch` itself would start afresh if it could not read these files."""
+    folder = stored.folder / name
+    hold_file(stored, folder / "state.json", State)
+    hold_file(stored, folder / "activity.json", Stored)
+    with closing(sqlite3.connect(folder / "history.db")) as history:
+        rows = history.execute("SELECT notice FROM notices ORDER BY rowid").fetchall()
+    written = [json.loads(notice) for (notice,) in rows]
+    assert name != "digested" or "digest" in {notice["kind"] for notice in written}
+    stored.hold_fields(written, History(folder / "history.db", 60).notices(), "history.db")
+
+
+@having("removal-record.json")
+def test_a_job_that_was_restored_once_is_not_restored_again(stored):
+    record = json.loads((stored.folder / "removal-record.json").read_text())
+    with stored.up("--ephemeral", *EMBEDDED) as variables:
+        with redis.Redis.from_url(variables["REDIS_URL"]) as client:
+            client.hset(REMOVAL_RECORD, mapping=record)
+        for state in ("delayed", "waiting"):
+            stored.run("queues", "restore", f"removed-{state}.jsonl", "--yes", "--release", "6")
+        found = of_jobs(jobs.contents(variables["REDIS_URL"]))
+    assert sorted(found) == [f"bull:{jobs.QUEUE}:4", f"bull:{jobs.QUEUE}:delayed"]
+
+
+@having("local-server.json")
+def test_the_record_of_a_running_local_server_is_read(stored):
+    hold_file(stored, stored.folder / "local-server.json", RunningUp)
