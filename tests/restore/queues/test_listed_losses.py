@@ -98,6 +98,89 @@ def test_prints_a_command_for_each_loss_without_a_terminal(site):
 
 @pytest.mark.slow
 @embedded
+@pytest.mark.parametrize("options", [(), ("--yes",)])
+def test_dry_run_lists_the_losses_and_succeeds(site, options):
+    lose_twice(site)
+    answer = restore(site, "--dry-run", *options)
+    assert (answer.returncode, "error" in answer.stderr) == (0, False), answer.stderr
+    assert re.findall(r"(\d+) jobs of bull:(\w+)", answer.stdout) == [
+        ("30", "orders"),
+        ("5", "mails"),
+    ]
+    assert "dry run  nothing was written" in answer.stdout
+    assert unfinished(site) == [0, 0, 2]
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize("is_server_empty", [False, True])
+def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(site, is_server_empty):
+    lose(site, "orders", 30)
+    with site.backed_up():
+        if not is_server_empty:
+            site.plant("newer", 2)
+    answer, refused = restore(site, "--dry-run", "--json"), restore(site, "--json")
+    assert answer.returncode == 0, answer.stdout
+    dry_run, real = json.loads(answer.stdout), json.loads(refused.stdout)
+    assert dry_run.keys() >= real.keys() == {"error", "losses", "notes", "problems", "store"}
+    assert [loss["jobs"] for loss in dry_run["losses"]] == [30]
+    assert dry_run["error"]["code"] == real["error"]["code"]
+    assert dry_run["error"]["exit"] == refused.returncode != 0
+    if isinstance(site, Stream):
+        point = json.loads(sturdis("restore", site.address, "--dry-run", "--json").stdout)
+        assert point.keys() <= dry_run.keys()
+        for field in ("jobs", "keys", "place", "position", "store", "target"):
+            assert dry_run[field] == point[field]
+    else:
+        assert (dry_run.keys(), answer.stderr) == (real.keys(), refused.stderr)
+    assert unfinished(site) == [0, 0, 0 if is_server_empty else 2]
+
+
+@pytest.mark.slow
+@embedded
+def test_dry_run_without_losses_succeeds_and_says_that_a_restore_would_fail(site):
+    with site.backed_up():
+        site.plant("newer", 2)
+    answer = restore(site, "--dry-run")
+    assert answer.returncode == 0, answer.stderr
+    assert "losses   none" in answer.stdout
+    assert "without --dry-run, this command fails" in answer.stdout
+    assert restore(site).returncode != 0
+
+
+@pytest.mark.slow
+@embedded
+def test_dry_run_lists_the_losses_if_the_latest_point_cannot_be_loaded(tmp_path):
+    with ExitStack() as stack:
+        site = Stream(tmp_path, stack)
+        lose_twice(site)
+        answer = restore(site, "--dry-run", "--json", "--server", str(tmp_path / "no-such-binary"))
+    assert answer.returncode == 0, answer.stdout
+    assert "the latest restore point cannot be loaded" in answer.stderr
+    assert [loss["jobs"] for loss in json.loads(answer.stdout)["losses"]] == [30, 5]
+
+
+@pytest.mark.slow
+@embedded
+def test_dry_run_fails_if_the_server_is_down(site):
+    lose_twice(site)
+    site.server.kill()
+    answer = restore(site, "--dry-run")
+    assert (answer.returncode, answer.stdout) == (TargetError.exit_status, "")
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize("choice", ["none", "1"])
+def test_dry_run_on_a_terminal_succeeds_with_any_choice(site, choice):
+    lose_twice(site)
+    with site.backed_up():
+        status, screen = on_terminal(site, [(WHICH, choice)], "--dry-run")
+    assert (status, unfinished(site)) == (0, [0, 0, 2]), screen
+
+
+@pytest.mark.slow
+@embedded
 def test_terminal_undoes_only_the_chosen_loss(site):
     lose_twice(site)
     with site.backed_up():

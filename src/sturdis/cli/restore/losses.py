@@ -1,11 +1,12 @@
 """`sturdis restore STORE --into SERVER` alone: lists the losses, and asks which to undo."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import click
 
 from sturdis import units
+from sturdis.address import without_passwords
 from sturdis.archive.interface import Loss, Status
 from sturdis.archive.losses import restore_command, target_for
 from sturdis.bullmq.queues import queue_values
@@ -77,11 +78,28 @@ class Listing:
         output.error(offer.refusal, self.values(offer))
         return offer.refusal.exit_status
 
-    def ask(self, output: Output, offer: Offer) -> list[Loss]:
+    def print_dry_run(self, output: Output, offer: Offer, point: Mapping[str, object]) -> None:
+        """Print the losses as the result of a dry run. `point` has further fields for JSON."""
+        refusal = offer.refusal
+        assert refusal is not None  # noqa: S101  otherwise all data would be restored
+        if output.json:
+            # Scripts read `error` to learn how the command would end without --dry-run.
+            output.error(refusal, {**point, **self.values(offer)})
+            return
+        if offer.losses:
+            advice = "to restore a loss, run its command without --dry-run"
+        else:
+            reason = without_passwords(f"{refusal.what}: {refusal.why}")
+            steps = without_passwords(refusal.do, keep_users=True)
+            advice = f"without --dry-run, this command fails: {reason}\n{steps}"
+        output.text(self.text(offer, with_commands=True))
+        output.text(hanging([f"dry run  nothing was written\n{advice}"]))
+
+    def ask(self, output: Output, offer: Offer, *, is_dry_run: bool = False) -> list[Loss]:
         """Show the losses, and return those that the user chooses.
 
         Raises:
-            UsageError: `usage.not_agreed`.
+            UsageError: `usage.not_agreed`: none was chosen, and this is not a dry run.
         """
         output.text(self.text(offer, with_commands=False), err=True)
         numbers: list[int] = click.prompt(
@@ -90,7 +108,7 @@ class Listing:
             value_proc=lambda answer: parse_choice(answer, len(offer.losses)),
             err=True,
         )
-        if not numbers:
+        if not numbers and not is_dry_run:
             raise UsageError(
                 "usage.not_agreed",
                 "nothing was restored",

@@ -201,11 +201,13 @@ def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
     from sturdis.restore.queues import offer
 
     into = _needs_queue(typed) or _destination(typed)
+    latest = None
     if isinstance(into, SturdisError):
         listing = _listing(output, typed, into)
         planned = offer.plan(listing.status, into, is_agreed=typed.yes)
     else:
-        with _staged(output, typed, plan.Latest(), into) as (restored, finish):
+        with _staged(output, typed, plan.Latest(), into) as (restored, resolved, finish):
+            latest = _point_values(typed, restored, resolved)
             if restored.keys or restored.libraries:
                 return finish()
             listing = _listing(output, typed, None)
@@ -215,10 +217,34 @@ def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
                     output.aside(listing.text(planned, with_commands=True))
                 return finish()
     if not planned.losses or typed.yes or output.json or not cli_output.can_ask():
-        return listing.print_only(output, planned)
+        if not typed.dry_run:
+            return listing.print_only(output, planned)
+        if output.json and latest is None:
+            latest = _latest_point_values(output, typed)
+        listing.print_dry_run(output, planned, latest or {})
+        return OK
+    chosen = listing.ask(output, planned, is_dry_run=typed.dry_run)
     # The newest first: restored jobs go to the front, so the oldest then run first.
-    chosen = sorted(listing.ask(output, planned), key=lambda loss: -loss.time_ms)
-    return max([_undo(output, typed, loss) for loss in chosen])
+    chosen.sort(key=lambda loss: -loss.time_ms)
+    return max([_undo(output, typed, loss) for loss in chosen], default=OK)
+
+
+def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
+    """Return the latest restore point for the JSON of a dry run; empty if it cannot be loaded."""
+    from sturdis.archive.stores.opening import open_store
+    from sturdis.archive.stream.damage import recording_damage
+    from sturdis.restore import plan, run
+
+    try:
+        with recording_damage(open_store(typed.store)):
+            resolved = _resolve(output, typed, plan.Latest())
+            request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
+            return _point_values(typed, run.look(request, show_copying), resolved)
+    except SturdisError as error:
+        # Single queues may still be restorable, so the list of losses is worth printing.
+        if error.code != "archive.foreign":  # a backup in export mode has no such point
+            output.warning(f"the latest restore point cannot be loaded: {error.what}: {error.why}")
+        return {}
 
 
 def _destination(typed: _Typed) -> "Destination | SturdisError":
@@ -460,7 +486,7 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
     from sturdis.restore import run
 
     if typed.is_server and not typed.replace:
-        with _staged(output, typed, wanted) as (_restored, finish):
+        with _staged(output, typed, wanted) as (_restored, _resolved, finish):
             return finish()
     with recording_damage(open_store(typed.store)):
         resolved = _resolve(output, typed, wanted)
@@ -482,8 +508,8 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
 @contextmanager
 def _staged(
     output: Output, typed: _Typed, wanted: "Wanted", into: "Destination | None" = None
-) -> Iterator[tuple["Restored", Callable[[], int]]]:
-    """Load all data for a server. Yield it, and the function that asks, writes and prints."""
+) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
+    """Load all data for a server. Yield it, its point, and a function that asks and writes."""
     from sturdis.archive.stores.opening import open_store
     from sturdis.archive.stream.damage import recording_damage
     from sturdis.cli.restore import point
@@ -504,17 +530,23 @@ def _staged(
         request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
         into = into or run.destination(typed.target())
         with run.staged(request, into, show_copying) as (restored, write):
-            yield restored, finish
+            yield restored, resolved, finish
 
 
-def _print(output: Output, typed: _Typed, restored: "Restored", resolved: "Resolved") -> None:
+def _point_values(typed: _Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
 
+    written = replace(restored, place="") if typed.dry_run else restored
+    return point.values(written, resolved, typed.store, is_server=typed.is_server)
+
+
+def _print(output: Output, typed: _Typed, restored: "Restored", resolved: "Resolved") -> None:
+    from sturdis.cli.restore import point
+
     if output.json:
-        written = replace(restored, place="") if typed.dry_run else restored
-        output.value(point.values(written, resolved, typed.store, is_server=typed.is_server))
+        output.value(_point_values(typed, restored, resolved))
         return
     output.text(point.text(restored, typed.store, resolved, typed.server))
     if typed.dry_run and restored.place:
