@@ -8,7 +8,16 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.promises import command_line, frozen, names, python_api, releases, samples, tour
+from tests.promises import (
+    command_line,
+    frozen,
+    names,
+    python_api,
+    releases,
+    samples,
+    stored_formats,
+    tour,
+)
 from tests.promises.build import Build
 
 
@@ -23,6 +32,12 @@ def record_surface(release, docs):
         }
         for name, (about, entries) in lists.items():
             releases.write(release, name, about, entries)
+
+
+def record_shapes(release):
+    with tempfile.TemporaryDirectory() as folder:
+        about = "The shape and version of each stored format; tests/promises/shapes.py."
+        releases.write(release, "shapes", about, stored_formats.entries(Build(folder)))
 
 
 def record_samples(release):
@@ -42,4 +57,5 @@ if __name__ == "__main__":
         parser.error(f"{arguments.release} is recorded already, and a record never changes")
     (releases.FOLDER / arguments.release).mkdir()
     record_surface(arguments.release, arguments.docs)
+    record_shapes(arguments.release)
     record_samples(arguments.release)

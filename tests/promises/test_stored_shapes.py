@@ -1,0 +1,214 @@
+"""A stored format that changes gets a new version number, unless it is declared compatible."""
+
+import ast
+import importlib
+import itertools
+import re
+from typing import Literal, NamedTuple
+
+import msgspec
+import pytest
+from msgspec import Struct, defstruct, inspect
+
+from tests.documents import ROOT
+from tests.promises import releases, shapes, stored_formats
+from tests.promises.stored_formats import FORMATS, NOT_STORED, PARTIAL_TYPES
+from tests.promises.today import Today
+
+SOURCE = ROOT / "src/sturdis"
+
+RELEASES_WITH_SHAPES = sorted(
+    (path.parent.name for path in releases.FOLDER.glob("*/shapes.txt")),
+    key=lambda version: [*map(int, version.split("."))],
+)
+
+LATEST_RELEASE = RELEASES_WITH_SHAPES[-1]
+
+STORES_DATA = re.compile(
+    r"import .*\bformats\b|sturdis\.formats|json\.(encode|dumps?)\(|msgpack\.encode"
+    r"|sqlite3\.connect|store\.(create|upload)\(|write_durably\("
+)
+"""Matches the source of a module that may store data."""
+
+DECODING_FUNCTIONS = ("decode", "Decoder", "read_value")
+
+
+def recorded(release):
+    return releases.read(release, "shapes")
+
+
+def require_declared(release, later_entries):
+    """Fail unless the declarations after a release list exactly the changes since then."""
+    changes = [*shapes.unversioned_changes(recorded(release), later_entries)]
+    declared = [entry for entry in shapes.declarations() if entry.after == release]
+    if undeclared := shapes.undeclared(changes, declared):
+        pytest.fail(shapes.advice(undeclared, release), pytrace=False)
+    listed = {(entry.format, path) for entry in declared for path in entry.paths}
+    unchanged = listed - {(change.format, change.path) for change in changes}
+    assert not unchanged, "compatible.toml lists paths that need no declaration"
+
+
+@pytest.mark.tier("embedded")
+def test_this_build_changes_no_format_without_a_version_or_a_declaration(tmp_path):
+    entries = {*stored_formats.entries(Today(tmp_path))}
+    versions = [entry.split()[0] for entry in entries if entry.split()[1] == shapes.VERSION]
+    assert sorted(versions) == sorted(FORMATS), "each format needs exactly one version"
+    require_declared(LATEST_RELEASE, entries)
+
+
+@pytest.mark.parametrize(("release", "following"), [*itertools.pairwise(RELEASES_WITH_SHAPES)])
+def test_changes_between_releases_are_declared(release, following):
+    require_declared(release, recorded(following))
+
+
+def test_each_declaration_has_a_release_and_a_reason():
+    for entry in shapes.declarations():
+        assert entry.after in RELEASES_WITH_SHAPES, entry
+        assert entry.reason.strip(), entry
+
+
+def test_the_changes_of_0_4_0_fail_without_their_declarations():
+    changes = shapes.unversioned_changes(recorded("0.3.0"), recorded("0.4.0"))
+    message = shapes.advice(shapes.undeclared(changes, []), "0.3.0")
+    assert "activity.json .queues{}.lives: was object, required; is absent" in message
+    assert "activity.json .queues{}.stalls: was absent; is array" in message
+    assert "journal .block.children: was absent; is array" in message
+    assert "journal .block.was_busy: was absent; is boolean, default false" in message
+
+
+def source_by_module():
+    paths = SOURCE.rglob("*.py")
+    names = {path: ".".join(path.relative_to(SOURCE).with_suffix("").parts) for path in paths}
+    return {name.removesuffix(".__init__"): path.read_text() for path, name in names.items()}
+
+
+def modules_with_formats():
+    return {module for stored in FORMATS.values() for module in stored.modules.split()}
+
+
+def test_every_module_that_may_store_data_is_listed():
+    sources = source_by_module()
+    listed = modules_with_formats().union(*map(str.split, NOT_STORED.values()))
+    found = {module for module, source in sources.items() if STORES_DATA.search(source)}
+    assert not found - listed, "add these to FORMATS or NOT_STORED in stored_formats.py"
+    assert not listed - sources.keys(), "stored_formats.py lists modules that do not exist"
+
+
+def classes_in(info, found):
+    """Add the classes that a type consists of to `found`."""
+    if isinstance(info, tuple):
+        for item in info:
+            classes_in(item, found)
+    elif isinstance(info, inspect.Type | inspect.Field) and getattr(info, "cls", None) not in found:
+        if hasattr(info, "cls"):
+            found.add(info.cls)
+        classes_in(msgspec.structs.astuple(info), found)
+
+
+def has_version_field(class_node):
+    fields = (node for node in class_node.body if isinstance(node, ast.AnnAssign))
+    return any(re.match(r"format: (int|Literal)", ast.unparse(field)) for field in fields)
+
+
+def decoded_names(tree):
+    """Yield the names that are passed to a decoding function."""
+    for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
+        if ast.unparse(call.func).endswith(DECODING_FUNCTIONS):
+            arguments = (*call.args, *(keyword.value for keyword in call.keywords))
+            yield from (node.id for node in arguments if isinstance(node, ast.Name))
+
+
+def test_every_versioned_or_decoded_class_is_part_of_a_format():
+    """A module that is listed already can gain a second format."""
+    covered = {*map(stored_formats.resolve, PARTIAL_TYPES)}
+    for stored in FORMATS.values():
+        classes_in(inspect.multi_type_info(stored.types_by_path().values()), covered)
+    covered = {base for cls in covered for base in cls.__mro__}
+    storing, found = modules_with_formats(), set()
+    for module, source in source_by_module().items():
+        if module not in storing and "    format: " not in source:
+            continue
+        tree = ast.parse(source)
+        classes = (node for node in tree.body if isinstance(node, ast.ClassDef))
+        names = {node.name for node in classes if has_version_field(node)}
+        if module in storing:
+            names.update(decoded_names(tree))
+        members = vars(importlib.import_module(f"sturdis.{module}"))
+        found |= {members[name] for name in names if isinstance(members.get(name), type)}
+    assert stored_formats.resolve("watch.observer:Stored") in found
+    assert not found - covered, "add these to FORMATS in stored_formats.py"
+
+
+def changed_paths(before, now, version=1):
+    entries_before = [f"file {fact}" for fact in ("version 1", *shapes.of_type(before))]
+    entries_now = [f"file {fact}" for fact in (f"version {version}", *shapes.of_type(now))]
+    return [change.path for change in shapes.unversioned_changes(entries_before, entries_now)]
+
+
+def record(*fields, **options):
+    return defstruct("Record", fields, **options)
+
+
+class Size(NamedTuple):
+    width: int
+    height: int
+
+
+class SwappedSize(NamedTuple):
+    height: int
+    width: int
+
+
+class Named(Struct):
+    name: str
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "paths"),
+    [
+        (record(), record(("a", int, 0)), [".a"]),
+        (record(), record(("a", list[Named], [])), [".a"]),
+        (record(("a", int), ("ab", int)), record(), [".a", ".ab"]),
+        (record(("a", int)), record(("a", str)), [".a"]),
+        (record(("a", int)), record(("a", int | None)), [".a"]),
+        (record(("a", int, 0)), record(("a", int)), [".a"]),
+        (record(("a", int)), record(("a", int), rename="upper"), [".A", ".a"]),
+        (record(("a", Literal["x"])), record(("a", Literal["x", "y"])), [".a"]),
+        (dict[str, list[Named]], dict[str, list[record()]], ["{}[].name"]),
+        (Size, SwappedSize, ["[0:height]", "[0:width]", "[1:height]", "[1:width]"]),
+        (record(), record(forbid_unknown_fields=True), ["."]),
+        (
+            record(("a", int, 0), omit_defaults=True),
+            record(("a", int, 1), omit_defaults=True),
+            [".a"],
+        ),
+    ],
+)
+def test_a_changed_shape_is_noticed_unless_the_version_rises(before, now, paths):
+    assert changed_paths(before, now) == paths
+    assert changed_paths(before, now, version=2) == []
+
+
+def test_class_names_and_the_order_of_fields_are_no_change():
+    assert changed_paths(Named, record(("name", str))) == []
+    assert changed_paths(record(("a", int), ("b", str)), record(("b", str), ("a", int))) == []
+
+
+def test_a_removed_format_or_a_lower_version_is_noticed():
+    for entries_now in ([], ["file version 1"]):
+        (change,) = shapes.unversioned_changes(["file version 2"], entries_now)
+        assert (change.format, change.path) == ("file", shapes.VERSION)
+
+
+def test_the_suggested_declaration_covers_only_its_changes():
+    before = ["file version 1", "other version 1"]
+    first = [*shapes.unversioned_changes(before, [*before, "file .a integer"])]
+    message = shapes.advice(first, "0.4.0")
+    declared = shapes.parse_declarations(message[message.index("[[change]]") :])
+    assert shapes.undeclared(first, declared) == []
+    later = [*before, "file .a integer", "file .b integer", "other .a integer"]
+    undeclared = shapes.undeclared(shapes.unversioned_changes(before, later), declared)
+    assert [(change.format, change.path) for change in undeclared] == [
+        ("file", ".b"),
+        ("other", ".a"),
+    ]

@@ -1,0 +1,171 @@
+"""Shapes of stored data that has no type. Each function has the real code write an example."""
+
+import json
+import re
+import sqlite3
+from contextlib import closing
+
+import redis
+
+from sturdis.aof import stamp
+from sturdis.archive import layout
+from sturdis.archive.exports import records
+from sturdis.archive.exports.journal import segments
+from sturdis.bullmq.queues import Queue
+from sturdis.gitops import tree
+from sturdis.manifests import SERVICE, Ref
+from sturdis.migrate import services
+from sturdis.watch.history import History
+from tests.promises import jobs, tour
+from tests.promises.build import EMBEDDED
+from tests.promises.shapes import VERSION
+
+TIME_MS = 1_700_000_000_123
+
+REPLICATION_ID = "0123456789abcdef" * 2 + "01234567"
+
+QUEUE_COMMANDS = (
+    "export -o export-whole.jsonl",
+    "pause mails --why test --release 6",
+    "resume mails",
+    "repair mails --lost-jobs drop --yes --release 6 --export export-repair.jsonl",
+    "remove mails --state waiting --yes --export export-waiting.jsonl",
+    "remove mails --state delayed --yes --export export-delayed.jsonl",
+    "restore export-delayed.jsonl --yes --release 6",
+    "promote mails --yes --release 6 --export export-promote.jsonl",
+    "retry mails --yes --release 6 --export export-retry.jsonl",
+    "restore export-whole.jsonl --new-ids --yes --release 6",
+)
+
+
+class Written:
+    """What the `queues` commands of a build have stored, in its folder and on a real server."""
+
+    def __init__(self, build):
+        self.folder = build.folder
+        with build.up("--ephemeral", *EMBEDDED) as variables:
+            url = variables["REDIS_URL"]
+            jobs.add(url)
+            with redis.Redis.from_url(url, decode_responses=True) as client:
+                client.zrem(f"bull:{jobs.QUEUE}:prioritized", "5")  # a lost job for `repair`
+                client.lpush(f"bull:{jobs.QUEUE}:wait", "no-such-job")  # and a dangling id
+                *commands, restore_with_new_ids = QUEUE_COMMANDS
+                for command in commands:
+                    build.run("queues", *command.split())
+                self.removal_record = client.hgetall(f"bull:{jobs.QUEUE}:sturdis:removed")
+                client.flushall()
+            jobs.add(url)  # other jobs with the same ids
+            build.run("queues", *restore_with_new_ids.split())
+
+    def lines(self, pattern):
+        """Return the JSON lines of the files that match a pattern."""
+        texts = (path.read_text() for path in self.folder.glob(pattern))
+        lines = [json.loads(line) for text in texts for line in text.splitlines()]
+        assert lines, f"nothing was written to {pattern}"
+        return lines
+
+
+def _of_value(value, path=""):
+    return (line.strip() for line in tour.fields("", value, path))
+
+
+def _of_versioned(values):
+    for value in values:
+        yield from _of_value(value)
+    yield f"{VERSION} {max(value['format'] for value in values)}"
+
+
+def _examples(**examples):
+    return (f".{name} example {json.dumps(text)}" for name, text in examples.items())
+
+
+def export_lines(written):
+    """The writers build lines as dicts, so they could add a field that no type has."""
+    for line in written.lines("export-*.jsonl"):
+        kind = line.get("kind", "job")
+        yield from (f".written-{kind}.{name} present" for name in line)
+
+
+def queue_log(written):
+    lines = written.lines("state/sturdis/queues.log")
+    for line in lines:
+        yield from _of_value(line, f".{line['task']}")
+    yield f"{VERSION} {max(line['format'] for line in lines)}"
+
+
+def new_ids(written):
+    return _of_versioned(written.lines("state/sturdis/new-ids-*.jsonl"))
+
+
+def removal_record(written):
+    record = dict(written.removal_record)
+    yield f"{VERSION} {record.pop('format')}"
+    for field, value in record.items():
+        pattern = re.sub(r"[\w-]+", "X", field)
+        yield f". field {pattern} is {json.dumps(value)}"
+
+
+def watch_history(written):
+    path = written.folder / "history.db"
+    History(path, 60)
+    query = """
+        SELECT tables.name, cid, columns.name, pk
+        FROM sqlite_master AS tables, pragma_table_info(tables.name) AS columns
+        WHERE tables.type = 'table'"""
+    with closing(sqlite3.connect(path)) as database:
+        (version,) = database.execute("PRAGMA user_version").fetchone()
+        columns = database.execute(query).fetchall()
+    yield f"{VERSION} {version}"
+    for table, position, column, key_position in columns:
+        yield f".{table} table"
+        yield f".{table}.{column} column {position}"
+        if key_position:
+            yield f".{table}.{column} primary key {key_position}"
+
+
+def stream_object_names(_written):
+    chain, place = layout.chain_name(REPLICATION_ID, TIME_MS), layout.Place(1, 2, TIME_MS)
+    return _examples(
+        marker_name=layout.MARKER,
+        chain_name=chain,
+        segment_name=str(layout.SegmentObject(place, count=3)),
+        segment_prefix=layout.HEAD.decode(),
+        index_name=layout.index_name(chain, 2),
+        snapshot_suffixes=[layout.SNAPSHOT, layout.RECORD],
+        chain_objects=[layout.BEGUN, layout.ACCEPTED, layout.DAMAGED],
+        other_objects=[layout.ARCHIVER, layout.REVIEW, layout.PROOFS, layout.CLOCK_STEPS],
+    )
+
+
+def export_object_names(_written):
+    return _examples(
+        marker_name=layout.EXPORTS_MARKER,
+        export_name=records.object_name(TIME_MS, records.DATA),
+        suffixes=[records.RECORD, records.GONE, records.DAMAGED, records.ACCEPTED],
+        accepted_queue_suffix=records.acceptance(Queue("bull", jobs.QUEUE, 3)),
+    )
+
+
+def journal_object_names(_written):
+    return _examples(segment_name=segments.name_of(TIME_MS, "writer"))
+
+
+def replication_stamp(_written):
+    *_library, line = stamp.Stamp(1, 2, "a.b", "a.c", 3).code.splitlines()
+    yield f"{VERSION} {stamp.PREFIX.split()[-1]}"
+    yield from _examples(library=stamp.LIBRARY, line=line)
+
+
+def tree_checksums(_written):
+    text = tree.sums_text({"base/service.yaml": "kind: Service\n"})
+    yield f"{VERSION} {tree.format_version(text)}"
+    yield from _examples(text=text)
+
+
+def former_service(_written):
+    routing = services.Former({"app": "redis"}, [{"port": 6379}])
+    pod = {"metadata": {"name": "redis-0"}}
+    keeper = services.keeper(Ref(SERVICE, "redis", "jobs"), routing, pod, 6379)
+    ((name, annotation),) = keeper["metadata"]["annotations"].items()
+    yield from _of_versioned([json.loads(annotation)])
+    yield from _examples(annotation_name=name)
