@@ -10,13 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from sturdis import former, wiring
+from sturdis import address, former, wiring
+from sturdis.bullmq import events
+from sturdis.bullmq.queues import Queue
 from sturdis.errors import UsageError
+from sturdis.redis.client import Link, ask
 from sturdis.report import Verdict
 from sturdis.spec import Spec
 from tests.promises import python_api, releases
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today
+from tests.support.journals import node_application
 
 quiet = pytest.mark.filterwarnings(r"ignore:sturdis\.\S+ is deprecated:DeprecationWarning")
 
@@ -105,6 +109,41 @@ def test_a_spec_is_read_rendered_and_sized(tmp_path):
     assert (sized.name, sized.claim) == ("jobs", "data-jobs-0")
     assert sized.files
     assert all((tmp_path / path).is_file() for path in sized.files)
+
+
+@quiet
+def test_the_hashes_of_0_3_0_are_the_same():
+    """A pager resolves an incident only under the key with which it was opened."""
+    assert old("watch.notices:digest")("abc") == "ba7816bf8f01cfea414140de5dae2223"
+    key = old("watch.incidents:key")("redis://cache:6379", "jobs", "bull:mails 5")
+    assert key == "b6178d4403c35b59c3c2c2c3ea8dbccb"
+
+
+@quiet
+@pytest.mark.tier("node")
+def test_new_jobs_and_the_newest_events_are_read_as_in_0_3_0(tmp_path):
+    queue = Queue("bull", "mails")
+    with Today(tmp_path).up("--ephemeral", *EMBEDDED) as variables:
+        server = address.parse(variables["REDIS_URL"])
+        with node_application(server.port) as application:
+            application(
+                "await flows.add({ name: 'parent', queueName: 'mails', opts: { jobId: 'parent' },"
+                " children: [{ name: 'child', queueName: 'mails', opts: { jobId: 'child' } }] });"
+                "await add('mails', { jobId: 'single', deduplication: { id: 'once' } });"
+            )
+        with Link(server) as link:
+            ids = [b"parent", b"child", b"single", b"missing"]
+            found = old("jobs.reader:read_new")(link, queue, ids, {b"parent"})
+            (reply,) = ask(link, [old("redis.events:ask_newest")(queue, 2)])
+    assert {job_id: (job.fields["name"], job.parts) for job_id, job in found.items()} == {
+        b"parent": ("parent", {"dependencies": ["bull:mails:child"]}),
+        b"child": ("child", {}),
+        b"single": ("job", {"deduplication": ["once", "-1"]}),
+    }
+    assert [(event.kind, event.job) for event in events.parse(reply)] == [
+        ("waiting", b"single"),
+        ("added", b"single"),
+    ]
 
 
 class Listener:

@@ -7,6 +7,7 @@ resolve those that have ended.
 
 from collections.abc import Iterable, Mapping
 
+from sturdis import former
 from sturdis.doctor.diagnosis import RANKS, Diagnosis
 from sturdis.watch.notices import Notice, fingerprint, key_of, urgency
 from sturdis.watch.rounds import UNREACHABLE
@@ -63,3 +64,6 @@ def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str,
     """Return the keys of incidents left open by an earlier release, which did not store them."""
     ids = {tracked.finding.id for tracked in findings if tracked.notified_urgency in LEVELS}
     return {f"{_FORMER} {name}": fingerprint(f"{target} {name} 0") for name in ids}
+
+
+former.forward(__name__)

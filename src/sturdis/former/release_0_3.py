@@ -1,0 +1,37 @@
+"""Functions of release 0.3.0 that later releases have folded into other code."""
+
+from collections.abc import Container, Sequence
+
+from sturdis.bullmq.queues import Queue
+from sturdis.jobs import reader
+from sturdis.redis.client import Link
+from sturdis.replies import Command
+from sturdis.watch.notices import fingerprint
+
+
+def incident_key(target: str, deployment: str, incident: str) -> str:
+    """Return the pager's key of an incident, which is the same for every watcher of a server."""
+    return fingerprint(f"{target} {deployment} {incident}")
+
+
+def ask_newest(queue: Queue, number: int) -> Command:
+    """Return the command that reads a queue's latest events, the newest first.
+
+    Unlike `events.newest`, it does not limit the reply to the server's free memory.
+    """
+    return ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number)
+
+
+def read_new(
+    link: Link, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
+) -> dict[bytes, reader.ReadJob]:
+    """Return new jobs by id, without their states. Only `parents` can have children yet.
+
+    Raises:
+        RefusedError: The user may not read them.
+        NoRoomError: The server has too little free memory to send one of them.
+    """
+    bases = {queue.key(job): queue.key(b"") for job in ids}
+    childless = {queue.key(job) for job in ids if job not in parents}
+    batches = reader.read_by_key(link, [*bases], bases, childless)
+    return {job.id: job for batch in batches for job in batch}
