@@ -90,8 +90,9 @@ def test_every_module_that_may_store_data_is_listed():
     sources = source_by_module()
     listed = modules_with_formats().union(*map(str.split, NOT_STORED.values()))
     found = {module for module, source in sources.items() if STORES_DATA.search(source)}
-    assert not found - listed, "add these to FORMATS or NOT_STORED in stored_formats.py"
-    assert not listed - sources.keys(), "stored_formats.py lists modules that do not exist"
+    unlisted, removed = sorted(found - listed), sorted(listed - sources.keys())
+    assert not unlisted, f"add {unlisted} to FORMATS or NOT_STORED in stored_formats.py"
+    assert not removed, f"stored_formats.py lists {removed}, which do not exist"
 
 
 def classes_in(info, found):
@@ -136,7 +137,8 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
         members = vars(importlib.import_module(f"sturdis.{module}"))
         found |= {members[name] for name in names if isinstance(members.get(name), type)}
     assert stored_formats.resolve("watch.observer:Stored") in found
-    assert not found - covered, "add these to FORMATS in stored_formats.py"
+    unlisted = sorted(f"{cls.__module__}:{cls.__name__}" for cls in found - covered)
+    assert not unlisted, f"add {unlisted} to FORMATS in stored_formats.py"
 
 
 def changed_paths(before, now, version=1):
