@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
+from sturdis import former
 from sturdis.bullmq import layout
 from sturdis.bullmq.layout import RedisType
 from sturdis.bullmq.queues import FINISHED, Queue
@@ -415,3 +416,6 @@ def scan_members(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
     """Yield the members of a sorted set in pages, some perhaps twice."""
     (first,) = ask(link, [_page("zset", key, 0)])
     return (page[::2] for page in _pages(link, "zset", key, first))
+
+
+former.forward(__name__)

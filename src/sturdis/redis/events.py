@@ -11,6 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from sturdis import former
 from sturdis.bullmq.events import Event, just_after, just_before, order, parse
 from sturdis.bullmq.queues import Queue
 from sturdis.redis import budget, ranges
@@ -155,3 +156,6 @@ def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Eve
         command = (verb, key, following(events[-1].id), *rest)
         if reply is not budget.NO_ROOM:
             (reply,) = budget.call_all(link, [command], is_divisible=True)
+
+
+former.forward(__name__)
