@@ -92,9 +92,9 @@ class Takeover:
             error = json.loads(done.stdout)["error"]
             said = f"{error['what']}: {error['why']}"
             assert any(reason in said for reason in true_reasons(self.case.old)), error
-            assert said not in self.refusals, error
+            assert error not in self.refusals
             assert self.pod()["metadata"]["uid"] in self.old_pods
-            self.refusals.append(said)
+            self.refusals.append(error)
             self.follow(error["do"])
         return json.loads(done.stdout)
 
