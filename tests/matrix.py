@@ -28,6 +28,9 @@ CHECKOV = CACHE / "sturdis/checkov/bin/checkov"
 EXPORTER = TRIXIE / "prometheus-redis-exporter"
 EXPORTER_RELEASE = "1.69"
 
+NEW_EXPORTER = CACHE / "sturdis/exporter/redis_exporter"
+"""Where scripts/exporter installs a version that is at least as new as the default image."""
+
 
 @dataclass(frozen=True)
 class Row:

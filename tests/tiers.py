@@ -42,6 +42,10 @@ def _exporter() -> str:
     return "" if is_right else f"{path} is not redis_exporter {release}"
 
 
+def _new_exporter() -> str:
+    return "" if shutil.which(matrix.NEW_EXPORTER) else "no new redis_exporter (scripts/exporter)"
+
+
 def promtool() -> str | None:
     """Find Prometheus' tool for rules: that of scripts/trixie-packages, else one on PATH."""
     return shutil.which(matrix.TRIXIE / "promtool") or shutil.which("promtool")
@@ -239,6 +243,7 @@ def _usual_ports() -> str:
 TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     **{row.tier: (f"{row.name} of the test matrix", row.missing) for row in matrix.ALL_ROWS},
     "exporter": (f"redis_exporter {matrix.EXPORTER_RELEASE}", _exporter),
+    "new-exporter": ("a redis_exporter as new as the default image", _new_exporter),
     "promtool": ("Prometheus' promtool, for the alerts", _promtool),
     "node": ("Node with BullMQ and ioredis", _node),
     "older-bullmq": ("older releases of BullMQ and Bull", _older_bullmq),
