@@ -22,6 +22,7 @@ from tests.documents import ROOT
 from tests.support import shells
 from tests.support.contents import value_of
 from tests.support.running import sturdis
+from tests.support.scrapes import assert_new_exporter_is_never_refused
 from tests.support.servers import LOOPBACK, answers, wait_until
 
 PASSWORDS = {
@@ -167,6 +168,36 @@ def test_any_password_works_and_is_on_no_command_line(server, shell, tmp_path, c
         finally:
             refused.kill()
     assert "s3cret" not in "".join(capfd.readouterr())
+
+
+@pytest.mark.slow
+@pytest.mark.tier("new-exporter")
+@pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+def test_a_new_exporter_is_refused_no_command(server, shell, tmp_path):
+    container = Container(server, shell, tmp_path, secret="auth")
+    with container.running(), container.link(password=PASSWORDS["REDISCLI_AUTH"]) as admin:
+        assert_new_exporter_is_never_refused(
+            admin, container.port, REDIS_PASSWORD=PASSWORDS["EXPORTER_PASSWORD"]
+        )
+
+
+@pytest.mark.parametrize("shell", shells.SHELLS)
+@pytest.mark.parametrize(
+    ("version", "rule"),
+    [
+        ("Redis server v=7.0.15", ""),
+        ("Redis server v=8.8.0", ""),
+        ("Valkey server v=7.2.9", ""),
+        ("Valkey server v=8.0.6", ""),
+        ("Valkey server v=8.1.0", "+commandlog|len"),
+        ("Valkey server v=10.0.0", "+commandlog|len"),
+    ],
+)
+def test_commandlog_is_allowed_only_on_versions_that_have_it(version, rule, shell):
+    script = f'{redis_conf.COMMANDLOG_RULE}server() {{ echo "{version} sha=0:0"; }}\n'
+    command = ["busybox", "sh"] if shell == "busybox" else [shell]
+    printed = subprocess.check_output([*command, "-c", f"{script}commandlog_rule server"], text=True)
+    assert printed.strip() == rule
 
 
 LOAD = """

@@ -17,14 +17,14 @@ from sturdis.errors import AccessError
 from sturdis.kubernetes import logins
 from sturdis.redis.client import Link
 from sturdis.render import redis_conf
-from sturdis.render.pod_scripts import queue_script
+from sturdis.render.pod_scripts import every_queue_script, queue_script
 from sturdis.replies import ErrorReply
 from sturdis.spec import Monitoring, Spec
 from tests.drill import torn
 from tests.support import loads, shells, started
 from tests.support.loads import NODE, PYTHON
 from tests.support.running import SERVERS
-from tests.support.scrapes import exporter, scrape
+from tests.support.scrapes import assert_new_exporter_is_never_refused, exporter, scrape
 from tests.support.servers import PATIENCE
 from tests.support.shells import IMAGES
 from tests.support.start_script import run
@@ -199,6 +199,24 @@ def test_the_real_exporter_scrapes_as_its_user(guarded, tmp_path):
     assert isinstance(refusals, tuple)
     # Any `verify` on this machine may have tried its own password here.
     assert not [one for one in refusals if isinstance(one, tuple) and b"exporter" in one]
+
+
+@pytest.mark.slow
+@every_image
+@pytest.mark.tier("new-exporter")
+def test_a_new_exporter_is_refused_no_command(shell, tmp_path):
+    script = tmp_path / "every-queue.lua"
+    script.write_text(every_queue_script())
+    with (
+        started.started(shell, tmp_path, WITH_PASSWORDS, PASSWORDS) as server,
+        as_user("sturdis", server) as admin,
+    ):
+        assert_new_exporter_is_never_refused(
+            admin,
+            server.port,
+            REDIS_PASSWORD=PASSWORDS["EXPORTER_PASSWORD"],
+            REDIS_EXPORTER_SCRIPT=str(script),
+        )
 
 
 def inside(one: Started, script: str, *words: str) -> list[str]:

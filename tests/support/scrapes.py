@@ -6,12 +6,14 @@ import subprocess
 import urllib.request
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from sturdis.local import ports
 from sturdis.metrics.samples import exposition
 from sturdis.metrics.source import MetricsSource
+from sturdis.redis.client import Link
 from tests import matrix
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -59,13 +61,13 @@ def scrape(url: str) -> Scraped:
 
 
 @contextlib.contextmanager
-def exporter(redis_url: str, **environ: str) -> Iterator[str]:
+def exporter(redis_url: str, binary: Path = matrix.EXPORTER, **environ: str) -> Iterator[str]:
     """Run the real exporter until the block ends; give the address of its metrics.
 
     `environ` are settings of its own: `REDIS_EXPORTER_…`.
     """
     port = ports.free_port()
-    command = [str(matrix.EXPORTER), "-web.listen-address", f"{LOOPBACK}:{port}"]
+    command = [str(binary), "-web.listen-address", f"{LOOPBACK}:{port}"]
     with subprocess.Popen(
         [*command, "-redis.addr", redis_url],
         stderr=subprocess.DEVNULL,
@@ -77,6 +79,22 @@ def exporter(redis_url: str, **environ: str) -> Iterator[str]:
             yield url
         finally:
             process.kill()
+
+
+def assert_new_exporter_is_never_refused(admin: Link, port: int, **environ: str) -> None:
+    """Scrape a new server with the newest exporter, and assert that no command was refused."""
+    admin.call("CONFIG", "RESETSTAT")
+    admin.call("ACL", "LOG", "RESET")
+    url = f"redis://{LOOPBACK}:{port}"
+    with exporter(url, matrix.NEW_EXPORTER, REDIS_USER="exporter", **environ) as metrics_url:
+        scraped = scrape(metrics_url)
+    assert scraped.value("redis_up") == 1
+    assert scraped.value("redis_exporter_last_scrape_error", err="") == 0
+    assert admin.call("ACL", "LOG") == ()
+    assert b"NOPERM" not in admin.call("INFO", "errorstats")
+    assert b"cmdstat_command|info:" in admin.call("INFO", "commandstats")
+    has_commandlog = admin.call("COMMAND", "INFO", "COMMANDLOG") != (None,)
+    assert bool(scraped.labelled("redis_commandlog_slow_length")) == has_commandlog
 
 
 def _serves(url: str) -> bool:

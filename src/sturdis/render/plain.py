@@ -52,7 +52,7 @@ USERS = (
         EXPORTER,
         rules=(
             "+ping", "+info", "+config|get", "+client|setname", "+slowlog|get", "+slowlog|len",
-            "+latency|latest", "+latency|histogram",
+            "+latency|latest", "+latency|histogram", "+command|info",
         ),
     ),
 )  # fmt: skip
@@ -108,12 +108,19 @@ def _with_users(server: str) -> str:
     Digests need no quoting, whatever a password contains.
     """
     required = " ".join(f'"${{{user.variable}:?}}"' for user in USERS)
+    lines = {user.name: _user_line(user) for user in USERS}
+    helpers = ""
+    if server == "valkey-server":  # no version of Redis has COMMANDLOG
+        helpers = redis_conf.COMMANDLOG_RULE
+        lines[EXPORTER.name] += f"$(commandlog_rule {server})"
+    users = "".join(f"{line}\n" for line in lines.values())
     return (
         "# Passwords go to standard input, where ps does not show them. None may be empty.\n"
         f": {required}\n"
         """digest() { printf %s "$1" | sha256sum | cut -c 1-64; }\n"""
+        f"{helpers}"
         f'serve() {{ exec {server} - "$@" <<EOF\n'
-        f"{''.join(map(_user_line, USERS))}"
+        f"{users}"
         "EOF\n}\n"
     )
 
@@ -122,7 +129,7 @@ def _user_line(user: User) -> str:
     passwords = f'#$(digest "${user.variable}")'
     if user.previous:
         passwords += f' ${{{user.previous}:+#$(digest "${user.previous}")}}'
-    return f"user {user.name} on {passwords} {' '.join(user.rules)}\n"
+    return f"user {user.name} on {passwords} {' '.join(user.rules)}"
 
 
 def probe(spec: Spec, what: str) -> list[str]:

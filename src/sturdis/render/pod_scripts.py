@@ -316,12 +316,15 @@ def _offline(spec: Spec) -> str:
 
 
 def _write_acl(users: Iterable[User] = redis_conf.USERS) -> str:
-    lines = "".join(
-        f"  add_user {user.name} \"${{{user.variable}:-}}\" '{' '.join(user.rules)}'"
-        + (f' "${{{user.previous}:-}}"\n' if user.previous else "\n")
-        for user in users
-    )
-    return f'\nwrite_acl() {{\n  umask 077\n  : > "$acl_file"\n{lines}}}\n'
+    helpers, lines = "", ""
+    for user in users:
+        rules = f"'{' '.join(user.rules)}'"
+        if user is redis_conf.EXPORTER:
+            helpers = f"\n{redis_conf.COMMANDLOG_RULE}"
+            rules += '"$(commandlog_rule "$server")"'
+        previous = f' "${{{user.previous}:-}}"' if user.previous else ""
+        lines += f'  add_user {user.name} "${{{user.variable}:-}}" {rules}{previous}\n'
+    return f'{helpers}\nwrite_acl() {{\n  umask 077\n  : > "$acl_file"\n{lines}}}\n'
 
 
 KUBELET_MARGIN = 1

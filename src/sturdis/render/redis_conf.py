@@ -397,10 +397,22 @@ EXPORTER_READS: tuple[str, ...] = (
     "+latency|histogram", "+client|setname", "+client|list", "+cluster|info",
     "+select", "+scan", "+type", "+strlen", "+pfcount", "+llen", "+scard", "+zcard", "+hlen",
     "+xlen", "+memory|usage", "+eval", "+evalsha", "+dbsize", "+exists", "+hexists", "+time",
-    "+zcount", "+zrange", "+srandmember",
+    "+zcount", "+zrange", "+srandmember", "+command|info",
 )  # fmt: skip
 """Commands of redis_exporter. Its scripts may use no others. They read the members of sets, which
 are ids, but no hash, string, list or stream: those hold the data of jobs."""
+
+COMMANDLOG_RULE = """\
+# Only Valkey 8.1 and later have COMMANDLOG. A rule for an unknown command stops the server's start.
+commandlog_rule() {
+  case $("$1" --version) in
+    *' v=7.'* | *' v=8.0.'*) ;;
+    *Valkey*) echo ' +commandlog|len' ;;
+  esac
+}
+"""
+"""A shell function that prints one more rule for the exporter, if the server binary `$1` accepts
+it. The pod decides, because an image's tag or digest need not reveal its version."""
 
 APPLICATION = User(
     "default",
