@@ -94,6 +94,11 @@ def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
         return Spec(), error
 
 
+def has_default_file() -> bool:
+    """Return whether STURDIS_SPEC or the current directory provides a spec file."""
+    return bool(_from_environment()) or any(map(os.path.lexists, (SPEC_FILE, SHORT_SPEC_FILE)))
+
+
 def duplicate_warning() -> str:
     """Return a warning if the default spec is in this folder under both names; empty: it is not.
 

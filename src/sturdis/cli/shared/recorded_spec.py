@@ -1,0 +1,53 @@
+"""The spec of a command that works on a cluster, if only the rendered manifests say where it is."""
+
+from pathlib import Path
+
+import click
+
+from sturdis.cli.shared.output import Output
+from sturdis.commands import shell_command
+from sturdis.errors import UsageError
+
+DEPLOYING_COMMANDS = ("apply", "grow")
+"""Commands that change a deployment to match the spec, and so never choose a spec themselves.
+
+They work on a cluster even without --context.
+"""
+
+
+def for_command(ctx: click.Context) -> Path | None:
+    """Return the spec file for a command without --spec; None leaves the choice to `load_spec`.
+
+    Raises:
+        UsageError: `usage`: the user has to choose the file.
+    """
+    deploys = ctx.info_name in DEPLOYING_COMMANDS
+    # Click handles typed options first, so a typed --context is known by now.
+    if not deploys and not isinstance(ctx.params.get("context"), str):
+        return None
+    from sturdis.spec import load
+
+    if load.has_default_file():
+        return None
+    from sturdis.gitops.recorded import recorded_specs
+
+    specs = recorded_specs(Path())
+    if not specs or Path(load.SPEC_FILE) in specs:  # the latter was rendered from the defaults
+        return None
+    if deploys or len(specs) > 1:
+        raise _choice_required(ctx, specs)
+    ctx.ensure_object(Output).aside(
+        f"using --spec {shell_command(str(specs[0]))}, from which the manifests here were rendered"
+    )
+    return specs[0]
+
+
+def _choice_required(ctx: click.Context, specs: list[Path]) -> UsageError:
+    choices = " or ".join(shell_command("--spec", str(spec)) for spec in specs)
+    return UsageError(
+        "usage",
+        f"`{ctx.command_path}` needs --spec in this directory",
+        why=f"there is no sturdis.yaml, and the manifests here were rendered from "
+        f"{' and '.join(map(str, specs))}",
+        do=f"pass {choices}; to use the defaults instead, pass --spec /dev/null",
+    )
