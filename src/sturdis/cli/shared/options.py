@@ -12,7 +12,7 @@ import click
 from sturdis import address as addresses
 from sturdis import units
 from sturdis.address import NO_FILES, PASSWORD_VARIABLE, Tls
-from sturdis.cli.shared import completion, cost
+from sturdis.cli.shared import completion, cost, recorded_spec
 from sturdis.cli.shared.help import SharedOption
 from sturdis.cli.shared.output import Output
 from sturdis.commands import PLAIN, SAVED_JOBS, Commands, shell_command
@@ -134,14 +134,13 @@ yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for conf
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
 
 
-def _warn_of_two_specs(
-    ctx: click.Context, _parameter: click.Parameter, path: Path | None
-) -> Path | None:
+def _choose_spec(ctx: click.Context, _parameter: click.Parameter, path: Path | None) -> Path | None:
     if path is None and not ctx.resilient_parsing:
         from sturdis.spec import load
 
         if warning := load.duplicate_warning():
             ctx.ensure_object(Output).warning(warning)
+        return recorded_spec.for_command(ctx)
     return path
 
 
@@ -153,7 +152,7 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
         cls=SharedOption,
         type=click.Path(path_type=Path),
         metavar="FILE",
-        callback=_warn_of_two_specs,
+        callback=_choose_spec,
         help=f"Spec file; - is stdin (default: {default}).",
     )
     environment = click.option(

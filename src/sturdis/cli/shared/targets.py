@@ -21,7 +21,8 @@ ABOUT_TARGETS = (
     f"TARGET is {addresses.FORMS}. Without one, commands use $STURDIS_TARGET, then the server of "
     f"`{sturdis()} up`; read-only commands then try $REDIS_URL, $REDIS_HOST and .env.\n\n"
     "With --context, the target is the spec's deployment in that Kubernetes cluster. The spec is "
-    "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the defaults. The server of "
+    "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the file from which the "
+    "manifests in this directory were rendered, else the defaults. The server of "
     f"`{sturdis()} up` is compared with the spec that it was started with."
 )
 

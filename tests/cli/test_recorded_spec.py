@@ -1,0 +1,122 @@
+"""Commands for a cluster find the spec from which the manifests in the directory were rendered."""
+
+import json
+import os
+import shutil
+
+import pytest
+
+from sturdis.gitops.recorded import recorded_specs
+from sturdis.kubernetes.owners import TRACKING_ID
+from sturdis.render import objects
+from sturdis.spec.load import load_spec
+from tests.documents import ROOT
+from tests.support.api_server import holding
+from tests.support.running import error_code, sturdis, with_sturdis
+
+NOTICE = "using --spec apps/sturdis.yaml, from which the manifests here were rendered\n"
+NO_CLUSTER = {"KUBECONFIG": "/nonexistent/config"}
+CLUSTER_ERROR = 18
+
+
+@pytest.fixture
+def clone(tmp_path):
+    shutil.copytree(ROOT / "apps", tmp_path / "apps")
+    return tmp_path
+
+
+def run(directory, *words, **environ):
+    return sturdis(*words, cwd=directory, env=os.environ | NO_CLUSTER | environ)
+
+
+def render_another(directory, *words):
+    (directory / "cache.yaml").write_text("name: cache\ngitops: {application: false}\n")
+    assert run(directory, "render", "--spec", "cache.yaml", *words).returncode == 0
+
+
+@pytest.mark.slow
+def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
+    """tests/cluster/test_seed_as_typed.py runs `verify` and `doctor` on the real deployment."""
+    prod = load_spec(clone / "apps/sturdis.yaml", "prod")
+    stateful_set = objects.deployment(prod)["statefulset.yaml"]
+    stateful_set["metadata"]["annotations"] = {TRACKING_ID: "redis:apps/StatefulSet:redis/redis"}
+    with holding([stateful_set], clone) as kubeconfig:
+        answer = run(clone, "doctor", "--context", "there", "--json", KUBECONFIG=str(kubeconfig))
+    assert answer.stderr.startswith(NOTICE)
+    (missing_pod,) = json.loads(answer.stdout)["findings"]
+    assert "--context there --spec apps/sturdis.yaml --env prod" in missing_pod["do"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "verify --context c",
+        "doctor --context c --env prod",
+        "advise --context c",
+        "cli --context c ping",
+        "connect --context c",
+        "queues --context c",
+        "queues check --context c",
+        "archive status --context c",
+        "restore --context c",
+    ],
+)
+def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
+    answer = run(clone, *line.split())
+    assert answer.stderr.startswith(NOTICE)
+    assert answer.stderr.count(NOTICE) == 1
+    assert answer.returncode == CLUSTER_ERROR
+
+
+@pytest.mark.parametrize("line", ["apply", "apply --prepare --context c", "grow --yes"])
+def test_commands_that_deploy_ask_for_the_spec(line, clone):
+    answer = run(clone, *line.split())
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    assert "pass --spec apps/sturdis.yaml;" in answer.stderr
+    for spec in ("apps/sturdis.yaml", os.devnull):
+        assert run(clone, *line.split(), "--spec", spec).returncode == CLUSTER_ERROR
+
+
+@pytest.mark.parametrize("form", [(), ("--helm",)])
+def test_several_specs_are_listed(form, clone):
+    render_another(clone, *form)
+    answer = run(clone, "verify", "--context", "c")
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    assert "pass --spec apps/sturdis.yaml or --spec cache.yaml;" in answer.stderr
+
+
+@pytest.mark.parametrize("command", ["verify", "apply"])
+@pytest.mark.parametrize("source", ["sturdis.yaml", "sturdis.yml", "STURDIS_SPEC"])
+def test_the_usual_places_come_first(source, command, clone):
+    (clone / source).write_text("name: Not A Name\n")
+    environ = {source: source} if source == "STURDIS_SPEC" else {}
+    answer = run(clone, command, "--context", "c", **environ)
+    assert error_code(answer) == "spec.invalid"
+    assert "apps/sturdis.yaml" not in answer.stderr
+
+
+def test_a_chart_rendered_from_the_defaults_keeps_the_defaults(clone):
+    assert run(clone, "render", "--helm").returncode == 0
+    answer = run(clone, "apply")
+    assert answer.returncode == CLUSTER_ERROR
+    assert "apps/sturdis.yaml" not in answer.stderr
+
+
+@pytest.mark.slow
+def test_commands_without_a_cluster_ignore_the_recorded_spec(clone):
+    (clone / "apps/sturdis.yaml").write_text("name: Not A Name\n")
+    script = "sturdis verify $REDIS_URL; sturdis doctor $REDIS_URL"
+    path = with_sturdis()["PATH"]
+    answer = run(clone, "up", "--ephemeral", "--", "sh", "-c", script, PATH=path)
+    assert answer.returncode == 0, answer.stdout + answer.stderr
+    assert "apps/sturdis.yaml" not in answer.stdout + answer.stderr
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    "content", [b"", b"\xff\xfe", b"# spec: gone.yaml\n", b"# spec: a\0b\n", b"# spec: apps\n"]
+)
+def test_a_record_that_leads_to_no_file_is_ignored(content, clone):
+    assert recorded_specs(clone) == [clone / "apps/sturdis.yaml"]
+    (clone / "apps/infrastructure/redis/rendered.sha256").write_bytes(content)
+    assert recorded_specs(clone) == []
