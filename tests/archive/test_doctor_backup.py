@@ -121,6 +121,30 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
     assert note.startswith(NO_BACKUP)
 
 
+@pytest.mark.parametrize(
+    ("annotations", "step"),
+    [
+        ({}, "sturdis apply --context there --spec redis.yaml --env stage"),
+        (
+            {"argocd.argoproj.io/tracking-id": "redis:apps/StatefulSet:redis/redis"},
+            "run sturdis render --spec redis.yaml, commit and push",
+        ),
+        (
+            {"meta.helm.sh/release-name": "redis"},
+            "run sturdis render --spec redis.yaml --helm, and upgrade the Helm release",
+        ),
+    ],
+)
+def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_path):
+    healthy, stateful_set = Diagnoses("there", (), ()), {"metadata": {"annotations": annotations}}
+    commands = Commands(spec_file="redis.yaml", environment="stage")
+    with holding([], tmp_path) as kubeconfig:
+        os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
+        with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
+            (note,) = with_deployed_archive(healthy, cluster, spec, None, stateful_set).notes
+    assert note.endswith(f"set archive.store in the spec, then {step}")
+
+
 @pytest.mark.slow
 def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
     store = open_store(str(tmp_path / "store"))

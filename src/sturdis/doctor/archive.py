@@ -1,5 +1,6 @@
 """The diagnosis `archive`: the backup is not current or not restorable, or holds lost jobs."""
 
+import dataclasses
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ from sturdis.archive.stores.opening import is_bucket
 from sturdis.archive.stream.primary import lost_master
 from sturdis.bullmq import expectations
 from sturdis.bullmq.expectations import Expectations
+from sturdis.commands import Commands
 from sturdis.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.facts import Unseen
@@ -61,14 +63,21 @@ def with_archive(
 
 
 def with_deployed_archive(
-    found: Diagnoses, cluster: "Cluster", spec: Spec, archiver: Manifest | None
+    found: Diagnoses,
+    cluster: "Cluster",
+    spec: Spec,
+    archiver: Manifest | None,
+    stateful_set: Manifest | None = None,
 ) -> Diagnoses:
-    """Add what `archive status` finds in `archiver`, the pod that backs up a deployment."""
+    """Add what `archive status` finds in `archiver`, the pod that backs up a deployment.
+
+    `stateful_set` is the live one. It shows which tool deploys a change to the spec.
+    """
     from sturdis.archive import deployed
     from sturdis.kubernetes.troubles import container_statuses
 
     if not spec.archive.store:
-        start = f"{archive_advice(spec)}, then {cluster.commands.sturdis('apply')}"
+        start = f"{archive_advice(spec)}, then {_how_to_deploy(cluster.commands, stateful_set)}"
         return found.plus(notes=[f"{NO_BACKUP}; to start one, {start}"])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # that is the finding `pod.archiver`
@@ -79,6 +88,21 @@ def with_deployed_archive(
     if isinstance(result, Unseen):
         return _with_unseen(found, result.reason)
     return with_status(found, result)
+
+
+def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
+    """Return the step that deploys a changed spec. `apply` refuses what another tool manages."""
+    from sturdis.kubernetes import owners
+
+    if stateful_set is None:
+        return commands.sturdis("apply")
+    # `render --env` would change which environment the Application deploys.
+    for_render = dataclasses.replace(commands, environment=None)
+    if owners.helm_release(stateful_set):
+        return f"run {for_render.sturdis('render', '--helm')}, and upgrade the Helm release"
+    if owners.git_keeper(stateful_set, ()):
+        return f"run {for_render.sturdis('render')}, commit and push"
+    return commands.sturdis("apply")
 
 
 def _with_store(
