@@ -15,7 +15,7 @@ from sturdis.address import Address
 from sturdis.errors import SpecError
 from sturdis.local import binaries, ports
 from sturdis.redis.client import Link
-from sturdis.render import objects, plain, redis_conf
+from sturdis.render import objects, plain, redis_conf, yamltext
 from sturdis.spec import Access, Engine, Spec, file, show
 from tests import tiers
 from tests.documents import ROOT
@@ -37,7 +37,11 @@ def read(text):
     return file.read(text, source="sturdis.yaml")
 
 
-@pytest.mark.parametrize("more", ["", "access: {passwordSecret: auth, tlsSecret: tls}"])
+PASSWORD_AND_TLS = "access: {passwordSecret: auth, tlsSecret: tls}"
+VARIANTS = ("", PASSWORD_AND_TLS, f"{PASSWORD_AND_TLS}\nengine: {{kind: valkey}}")
+
+
+@pytest.mark.parametrize("more", VARIANTS)
 def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(f"profile: plain\n{more}")
@@ -51,9 +55,28 @@ def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     assert alerts == {"RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"}
     assert "- --appendonly yes\n" in text
     assert '\\"' not in text
-    assert "docs/" not in text
+    runbooks = {f"docs/operations.md#{alert.lower()}" for alert in alerts}
+    assert set(re.findall(r'docs/[^\s"]*', text)) == runbooks
     uncommented = re.findall(r"(?m)^ *- --(\S+) [^#\n]*$", text)
     assert uncommented == ["appendonly", "appendfsync", "maxmemory-policy"]
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("more", VARIANTS)
+def test_comments_explain_the_probes_and_maxmemory_with_the_rendered_values(more):
+    spec = read(f"profile: plain\nmemory: {{limit: 4Gi}}\n{more}").base.spec
+    stateful_set = objects.deployment(spec)["statefulset.yaml"]
+    text = yamltext.document(stateful_set, compact=True)
+    assert yaml.safe_load(text) == stateful_set
+    assert re.findall(r"failureThreshold: (.*)", text) == [
+        "413  # 413s to load the data: 8 x maxmemory at 50 MB/s, and at least 60s",
+        "6  # restart the container after 30s without a reply",
+        "3  # mark the pod as not ready after 15s",
+        "6  # restart the container after 60s without a reply",
+    ]
+    assert re.search(r"# maxmemory is 2.4Gi\. .*60%.*\n *- --maxmemory 2576980377 ", text)
+    assert re.search(r"# MISCONF .* BUSY .*\n *startupProbe:", text)
+    assert len(re.findall(r"# .*\n *\w+Probe:", text)) == 3
 
 
 @pytest.mark.pure
@@ -196,7 +219,9 @@ def test_a_new_exporter_is_refused_no_command(server, shell, tmp_path):
 def test_commandlog_is_allowed_only_on_versions_that_have_it(version, rule, shell):
     script = f'{redis_conf.COMMANDLOG_RULE}server() {{ echo "{version} sha=0:0"; }}\n'
     command = ["busybox", "sh"] if shell == "busybox" else [shell]
-    printed = subprocess.check_output([*command, "-c", f"{script}commandlog_rule server"], text=True)
+    printed = subprocess.check_output(
+        [*command, "-c", f"{script}commandlog_rule server"], text=True
+    )
     assert printed.strip() == rule
 
 
@@ -289,3 +314,33 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
     with container.start() as refused:
         assert refused.wait(60) != 0
     assert increment.read_bytes() == damaged
+
+
+ADD_WHILE_FULL = """
+import { Queue } from 'bullmq';
+import Redis from 'ioredis';
+const connection = { host: '127.0.0.1', port: Number(process.argv[1]), maxRetriesPerRequest: null };
+const queue = new Queue('mails', { connection }), admin = new Redis(connection);
+await queue.add('before', {});
+await admin.config('SET', 'maxmemory', 1);
+await queue.add('while full', {}).catch(error => console.log(error.message));
+await admin.config('SET', 'maxmemory', '900mb');
+await queue.add('after', {});
+console.log((await queue.getWaiting()).map(job => job.name).sort().join());
+process.exit();
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+def test_a_job_that_a_full_server_rejects_is_not_added_later(server, shell, tmp_path):
+    """The README next to the manifests says so."""
+    container = Container(server, shell, tmp_path, secret=None)
+    node = [tiers.program("node"), "--input-type=module", "-e", ADD_WHILE_FULL, str(container.port)]
+    with container.running():
+        printed = subprocess.check_output(
+            node, cwd=ROOT / "examples/bullmq", text=True, timeout=120
+        )
+    error, waiting = printed.splitlines()
+    assert "OOM command not allowed" in error
+    assert waiting == "after,before"

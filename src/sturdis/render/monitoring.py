@@ -98,7 +98,7 @@ class Alert(Struct, frozen=True):
 
         Args:
             runbooks: URL of the runbook document; None names its path in the repository.
-            is_plain: Whether to leave that path out: a plain tree stands on its own.
+            is_plain: Whether to leave that path out. Neither profile does.
         """
         link = {"runbook_url" if runbooks else "runbook": runbook(self.name, runbooks or RUNBOOKS)}
         return {
@@ -116,8 +116,7 @@ class Alert(Struct, frozen=True):
 
 def prometheus_rule(spec: Spec) -> Manifest:
     """Return the PrometheusRule with all alerts of the deployment."""
-    url, is_plain = spec.monitoring.runbook_url, metadata.is_plain(spec)
-    rules = [alert.rule(url, is_plain=is_plain) for alert in alerts(spec)]
+    rules = [alert.rule(spec.monitoring.runbook_url) for alert in alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.manifest(
         metadata=metadata.meta(spec, spec.name),

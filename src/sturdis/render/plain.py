@@ -4,10 +4,10 @@ import re
 
 from msgspec import structs
 
-from sturdis import liveness
+from sturdis import liveness, units
 from sturdis.render import redis_conf
 from sturdis.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
-from sturdis.spec import Spec
+from sturdis.spec import MAXMEMORY_PERCENT, Spec
 
 SETTINGS = {
     "appendonly": "",
@@ -95,11 +95,55 @@ def command(spec: Spec, setup: ServerSetup) -> list[str]:
 
 
 def commented(text: str) -> str:
-    """Return YAML with a comment after each line that has one."""
+    """Return YAML with comments that explain its settings and probes."""
     arguments = {f"- --{name} .*": comment for name, comment in SETTINGS.items() if comment}
     for line, comment in (arguments | FIELDS).items():
         text = re.sub(rf"(?m)^ *{line}$", rf"\g<0>  # {comment}", text)
+    if "\nkind: StatefulSet\n" in text:
+        text = _MAXMEMORY.sub(_with_maxmemory_comment, text)
+        text = _PROBE.sub(_with_probe_comments, text)
     return text
+
+
+_MAXMEMORY = re.compile(r"(?m)^(?P<indent> *)- --maxmemory (?P<bytes>\d+)")
+
+_PROBE = re.compile(
+    r"(?m)^(?P<indent> *)(?P<kind>startup|liveness|readiness)Probe:\n"
+    r"(?P<action>(?:(?P=indent)  .*\n)+?)"
+    r" *periodSeconds: (?P<period>\d+)\n"
+    r" *timeoutSeconds: \d+\n"
+    r" *failureThreshold: (?P<failures>\d+)$"
+)
+
+_PING_COMMENTS = {
+    "startup": (
+        "The client exits with 0 on any reply, so grep checks the reply. LOADING fails.",
+        "MISCONF (a disk error) and BUSY (a long script) pass: a restart could lose data.",
+    ),
+    "liveness": ("Any reply passes, so only a server that hangs is restarted.",),
+    "readiness": ("The same replies pass as at startup.",),
+}
+"""The comment lines above each probe that sends PING."""
+
+
+def _with_maxmemory_comment(argument: re.Match[str]) -> str:
+    size = units.human_bytes(int(argument["bytes"]))
+    comment = f"maxmemory is {size}. By default it is {MAXMEMORY_PERCENT}% of the memory limit."
+    return f"{argument['indent']}# {comment}\n{argument[0]}"
+
+
+def _with_probe_comments(probe: re.Match[str]) -> str:
+    seconds = int(probe["period"]) * int(probe["failures"])
+    megabytes_per_second = liveness.LOAD_BYTES_PER_SECOND // 1_000_000
+    threshold_comment = {
+        "startup": f"{seconds}s to load the data: {liveness.START_MARGIN} x maxmemory at "
+        f"{megabytes_per_second} MB/s, and at least {liveness.START_SECONDS:.0f}s",
+        "liveness": f"restart the container after {seconds}s without a reply",
+        "readiness": f"mark the pod as not ready after {seconds}s",
+    }[probe["kind"]]
+    comments = _PING_COMMENTS[probe["kind"]] if "ping" in probe["action"] else ()
+    above = "".join(f"{probe['indent']}# {comment}\n" for comment in comments)
+    return f"{above}{probe[0]}  # {threshold_comment}"
 
 
 def _with_users(server: str) -> str:

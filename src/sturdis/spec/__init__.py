@@ -424,8 +424,7 @@ class Monitoring(Section, frozen=True):
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
             description="Address of docs/operations.md where your team reads it; each alert then "
-            "has a runbook_url that can be clicked. Default none: those of the full profile name "
-            "the file."
+            "has a runbook_url that can be clicked. Default none: alerts give the file's path."
         ),
     ] = msgspec.field(default=None, name="runbookURL")
     dashboard: Annotated[

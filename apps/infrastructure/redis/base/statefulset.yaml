@@ -60,6 +60,7 @@ spec:
         - --appendonly yes
         - --appendfsync everysec
         - --maxmemory-policy noeviction
+        # maxmemory is 614.4Mi. By default it is 60% of the memory limit.
         - --maxmemory 644245094  # refuse writes before the kernel kills the server; a rewrite needs the rest
         - --save ""  # no snapshots beside the append-only file: a failed one would stop all writes
         - --dir /data  # the volume
@@ -76,24 +77,28 @@ spec:
           readOnlyRootFilesystem: true
           capabilities:
             drop: [ALL]
+        # The client exits with 0 on any reply, so grep checks the reply. LOADING fails.
+        # MISCONF (a disk error) and BUSY (a long script) pass: a restart could lose data.
         startupProbe:
           exec:
             command: [sh, -c, "redis-cli ping | grep -E 'PONG|MISCONF|BUSY'"]
           periodSeconds: 1
           timeoutSeconds: 5
-          failureThreshold: 104
+          failureThreshold: 104  # 104s to load the data: 8 x maxmemory at 50 MB/s, and at least 60s
+        # Any reply passes, so only a server that hangs is restarted.
         livenessProbe:
           exec:
             command: [redis-cli, ping]
           periodSeconds: 5
           timeoutSeconds: 5
-          failureThreshold: 6
+          failureThreshold: 6  # restart the container after 30s without a reply
+        # The same replies pass as at startup.
         readinessProbe:
           exec:
             command: [sh, -c, "redis-cli ping | grep -E 'PONG|MISCONF|BUSY'"]
           periodSeconds: 5
           timeoutSeconds: 5
-          failureThreshold: 3
+          failureThreshold: 3  # mark the pod as not ready after 15s
         volumeMounts:
         - {name: data, mountPath: /data}
         terminationMessagePolicy: FallbackToLogsOnError
@@ -120,7 +125,7 @@ spec:
           httpGet: {path: /health, port: metrics}
           periodSeconds: 10
           timeoutSeconds: 5
-          failureThreshold: 6
+          failureThreshold: 6  # restart the container after 60s without a reply
   volumeClaimTemplates:
   - apiVersion: v1
     kind: PersistentVolumeClaim
