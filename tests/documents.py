@@ -27,6 +27,9 @@ DOCUMENTS = [
     ROOT / "examples/bullmq/README.md",
 ]
 
+DEPLOYMENT_README = ROOT / "apps/infrastructure/redis/README.md"
+"""Its examples need a cluster, so tests/cluster/test_seed_as_typed.py runs them."""
+
 _FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SECONDS = 300
 

@@ -91,6 +91,7 @@ every_text = pytest.mark.parametrize(
     "path",
     [
         *documents.DOCUMENTS,
+        documents.DEPLOYMENT_README,
         *DECISIONS,
         ROOT / "CONTRIBUTING.md",
         ROOT / "CHANGELOG.md",

@@ -1,14 +1,25 @@
-"""The commands and the connection of the common README for such a deployment, unchanged."""
+"""The commands and the connection of the common README for such a deployment, unchanged.
+
+The README next to our own manifests is run on the same deployment, to save a second one.
+"""
 
 import contextlib
+import json
+import os
+import re
+import shutil
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from tests import documents
 from tests.cluster import gitops, plain_client
-from tests.cluster.clusters import Shell
+from tests.cluster.clusters import Cluster, Shell
 from tests.cluster.deployments import IMAGE
 from tests.cluster.machine import argocd
-from tests.documents import ROOT
+from tests.documents import DEPLOYMENT_README, ROOT
+from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
@@ -60,14 +71,107 @@ async function processor(job) { console.log('processed', job.data.word); }
 await queue.add('greet', { word: 'hello' });
 """
 
+REDIS = "kubectl -n redis exec redis-0 -c redis --"
+
+
+def push_fork(repository: gitops.Repository, profile: str) -> str:
+    """Push a fork of this repository that runs on the test cluster, and return the commit."""
+    shutil.copytree(ROOT / "apps", repository.folder / "apps")
+    spec = SPEC.replace("profile: plain", f"profile: {profile}")
+    (repository.folder / "apps/sturdis.yaml").write_text(spec)
+    repair_pod = (ROOT / "examples/repair-pod.yaml").read_text()
+    (repository.folder / "examples").mkdir()
+    (repository.folder / "examples/repair-pod.yaml").write_text(
+        re.sub(r"image: \S+", f"image: {IMAGE}", repair_pod)
+    )
+    # The test cluster's Redis is older than the default image, so `render` asks.
+    rendered = sturdis("render", "--spec", "apps/sturdis.yaml", "--yes", cwd=repository.folder)
+    assert rendered.returncode == 0, rendered.stderr
+    repository.git("add", "--all")
+    repository.git("commit", "--quiet", "--message=Render the spec")
+    repository.git("push", "--quiet", "origin", "main")
+    return repository.git("rev-parse", "HEAD")
+
+
+def environment_for(cluster: Cluster) -> dict[str, str]:
+    path = f"{Path(cluster.program).parent}:{os.environ['PATH']}"
+    return os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
+
+
+def without_side_effects(command: str, cluster: Cluster) -> str:
+    """Turn a command that would affect other tests, or compete with Argo CD, into a dry run."""
+    if "longhorn-replicated.yaml" in command or "apply -k" in command:
+        return f"{command} --dry-run=client 2>/dev/null"
+    if "taint" in command:
+        node = cluster.kubectl(
+            "get", "pod", "-n", "redis", "redis-0", "-o=jsonpath={.spec.nodeName}"
+        )
+        return f"{command.replace('NODE', node)} --dry-run=server"
+    return command
+
+
+def damage_the_aof(shell: Shell) -> None:
+    """Write a key, and then leave zero bytes at the end of the file, as a power cut can."""
+    shell(f"{REDIS} redis-cli set before-damage kept")
+    append_zeros = "for file in /data/appendonlydir/*.incr.aof; do truncate -s +4096 $file; done"
+    shell(f"{REDIS} sh -c '{append_zeros}'")
+    shell("kubectl -n redis delete pod redis-0")
+    log = ("logs", "-n", "redis", "redis-0", "-c", "redis")
+    wait_until(
+        lambda: "Bad file format" in shell.cluster.try_kubectl(*log).stdout, "the server to exit"
+    )
+
+
+def follow_the_readme(folder: Path, application: gitops.Application, commit: str) -> None:
+    """Run each of its commands in order, and compare the output. They create the Application."""
+    cluster, shell = application.cluster, Shell(application.cluster)
+    application_file = folder / "apps/infrastructure/redis.yaml"
+    rendered = application_file.read_text()
+    shutil.copy(ROOT / "apps/infrastructure/redis.yaml", application_file)  # with the placeholder
+    for example in documents.examples(DEPLOYMENT_README):
+        if "Bad file format" in example.printed:
+            damage_the_aof(shell)
+        typed = replace(example, command=without_side_effects(example.command, cluster))
+        printed = documents.run(typed, folder, environment_for(cluster))
+        assert documents.matches(printed, example.printed), f"$ {typed.command}\n{printed}"
+        if "repoURL" in example.command:
+            application.settled(commit)
+    application_file.write_text(rendered)
+    assert shell(f"{REDIS} redis-cli get before-damage") == "kept\n"
+    assert (folder / "damaged-aof.tar").stat().st_size > 4096
+    application.settled(commit)
+
+
+def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
+    def run(*words: str):
+        return sturdis(
+            *words, "--context", cluster.context, cwd=folder, env=environment_for(cluster)
+        )
+
+    verified = run("verify", "--json")
+    assert "using --spec apps/sturdis.yaml" in verified.stderr
+    checks = {check["id"]: check for check in json.loads(verified.stdout)["checks"]}
+    assert [check for check in checks.values() if check["verdict"] == "fail"] == []
+    assert checks["cluster.drift"]["verdict"] == "pass"
+    diagnosed = run("doctor", "--json").stdout
+    assert "sturdis render --spec apps/sturdis.yaml, commit and push" in diagnosed
+    assert "cluster.drift" not in run("doctor").stdout
+
 
 @pytest.mark.parametrize("profile", ["plain", "full"])
 def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
     repository, shell = gitops.repository(tmp_path), Shell(cluster)
-    commit = repository.commit(SPEC.replace("profile: plain", f"profile: {profile}"))
+    commit = push_fork(repository, profile)
     application = gitops.Application(cluster, "redis")
+    connections = {plain_client.POD: CONNECTION}
     with argocd.running(), cluster.namespace("redis", create=False):
         try:
+            if profile == "plain":
+                follow_the_readme(repository.folder, application, commit)
+                (connection,) = re.findall(r"(?s)```js\n(.*?)```", DEPLOYMENT_README.read_text())
+                connections["readme-client"] = re.sub(
+                    r"(?s)const connection = .*?};\n", connection, CONNECTION
+                ).replace("myqueue", "readme")
             with contextlib.chdir(repository.folder):
                 shell(DEPLOY)
             application.settled(commit)
@@ -75,9 +179,18 @@ def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profi
                 if command == WAIT:  # a person is slower than the StatefulSet's controller
                     shell("kubectl wait --for=create pod -n redis redis-0 --timeout=60s")
                 assert printed in shell(command), command
-            cluster.apply(plain_client.node_pod(CONNECTION + APPLICATION), namespace="redis")
-            cluster.wait_ready("redis", plain_client.POD)
-            logs = f"kubectl logs -n redis {plain_client.POD}"
-            wait_until(lambda: "processed hello" in shell(logs), "the job to be processed")
+            if profile == "plain":
+                assert_sturdis_finds_the_spec(repository.folder, cluster)
+            for name, code in connections.items():
+                assert_a_job_is_processed(cluster, name, code)
         finally:
             application.kubectl("delete", "application", "redis", "--ignore-not-found")
+
+
+def assert_a_job_is_processed(cluster: Cluster, name: str, connection: str) -> None:
+    pod = plain_client.node_pod(connection + APPLICATION)
+    pod["metadata"]["name"] = name
+    cluster.apply(pod, namespace="redis")
+    cluster.wait_ready("redis", name)
+    logs = ("logs", "-n", "redis", name)
+    wait_until(lambda: "processed hello" in cluster.kubectl(*logs), "the job to be processed")

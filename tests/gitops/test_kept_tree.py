@@ -7,16 +7,24 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
-from tests.documents import ROOT
+from tests import tiers
+from tests.documents import DEPLOYMENT_README, ROOT
+from tests.support.running import sturdis
 
 APPLICATION = "apps/infrastructure/redis.yaml"
+README = DEPLOYMENT_README.relative_to(ROOT).as_posix()
 
 
 def files(root):
     paths = (path for path in (root / "apps/infrastructure").rglob("*") if path.is_file())
     return {path.relative_to(root).as_posix(): path.read_text() for path in paths}
+
+
+def rendered_files(root):
+    return {path: text for path, text in files(root).items() if path != README}
 
 
 def origin(root):
@@ -25,11 +33,25 @@ def origin(root):
 
 def test_it_is_what_its_spec_renders():
     deployment = runpy.run_path(str(ROOT / "scripts/reference.py"))["deployment"]
-    assert files(ROOT) == deployment(origin(ROOT)), "run `make docs`"
+    assert rendered_files(ROOT) == deployment(origin(ROOT)), "run `make docs`"
 
 
-def test_it_cites_no_file_that_a_copy_would_lack():
-    assert not re.findall(r"\S+\.md\b", "".join(files(ROOT).values()))
+def test_the_manifests_cite_only_the_runbooks_of_their_alerts():
+    text = "".join(rendered_files(ROOT).values())
+    alerts = re.findall(r"- alert: (\w+)", text)
+    cited = re.findall(r'[^\s"]+\.md\b[^\s"]*', text)
+    assert cited == [f"docs/operations.md#{alert.lower()}" for alert in alerts]
+    for alert in alerts:
+        assert f"\n### {alert}\n" in (ROOT / "docs/operations.md").read_text()
+        assert f"[{alert}]" in DEPLOYMENT_README.read_text()
+
+
+def test_the_readme_lists_the_settings_that_are_rendered():
+    settings = DEPLOYMENT_README.read_text().partition("## Settings")[2].partition("\n## ")[0]
+    arguments = re.findall(r"(?m)^\| `(.*?)` \|", settings)
+    assert len(arguments) == 5
+    for argument in arguments:
+        assert f"- --{argument}" in files(ROOT)["apps/infrastructure/redis/base/statefulset.yaml"]
 
 
 def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_path):
@@ -45,3 +67,36 @@ def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_pa
     changed = {path for path, _text in files(tmp_path).items() ^ files(ROOT).items()}
     assert changed == {APPLICATION, "apps/infrastructure/redis/rendered.sha256"}
     assert origin(tmp_path) == address
+
+
+@pytest.mark.tier("kubectl")
+def test_the_git_commands_of_the_readme_push_newly_rendered_files(tmp_path):
+    clone, fork, checkout = (tmp_path / name for name in ("clone", "fork.git", "checkout"))
+    shutil.copytree(ROOT / "apps", clone / "apps")
+
+    def shell(script):
+        subprocess.run(["sh", "-ec", script], cwd=clone, check=True)
+
+    shell(f"""
+        git init --quiet --bare --initial-branch=main {fork}
+        git init --quiet --initial-branch=main
+        git config user.name Team
+        git config user.email team@example.org
+        git remote add origin file://{fork}
+        git add --all
+        git commit --quiet --message=Fork
+        git push --quiet --set-upstream origin main
+    """)
+    spec = clone / "apps/sturdis.yaml"
+    spec.write_text(spec.read_text().replace("open: true", "open: true, networkPolicy: true"))
+    for words in ((), ("--check",)):
+        rendered = sturdis("render", "--spec", "apps/sturdis.yaml", *words, cwd=clone)
+        assert rendered.returncode == 0, rendered.stderr
+        assert "README" not in rendered.stdout + rendered.stderr
+    (git_commands,) = re.findall(r"(?m)^git .*", (ROOT / "README.md").read_text())
+    shell(f"{git_commands}\ngit clone --quiet {fork} {checkout}")
+
+    overlay = checkout / "apps/infrastructure/redis/overlays/prod"
+    built = subprocess.check_output([tiers.kubectl(), "kustomize", overlay], text=True)
+    assert "kind: NetworkPolicy" in built
+    assert (checkout / README).read_text() == DEPLOYMENT_README.read_text()
