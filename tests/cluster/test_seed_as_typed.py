@@ -116,10 +116,6 @@ def damage_the_aof(shell: Shell) -> None:
     append_zeros = "for file in /data/appendonlydir/*.incr.aof; do truncate -s +4096 $file; done"
     shell(f"{REDIS} sh -c '{append_zeros}'")
     shell("kubectl -n redis delete pod redis-0")
-    log = ("logs", "-n", "redis", "redis-0", "-c", "redis")
-    wait_until(
-        lambda: "Bad file format" in shell.cluster.try_kubectl(*log).stdout, "the server to exit"
-    )
 
 
 def follow_the_readme(folder: Path, application: gitops.Application, commit: str) -> None:
@@ -128,12 +124,22 @@ def follow_the_readme(folder: Path, application: gitops.Application, commit: str
     application_file = folder / "apps/infrastructure/redis.yaml"
     rendered = application_file.read_text()
     shutil.copy(ROOT / "apps/infrastructure/redis.yaml", application_file)  # with the placeholder
+
+    def run(example: documents.Example) -> str:
+        typed = replace(example, command=without_side_effects(example.command, cluster))
+        return documents.run(typed, folder, environment_for(cluster))
+
     for example in documents.examples(DEPLOYMENT_README):
         if "Bad file format" in example.printed:
             damage_the_aof(shell)
-        typed = replace(example, command=without_side_effects(example.command, cluster))
-        printed = documents.run(typed, folder, environment_for(cluster))
-        assert documents.matches(printed, example.printed), f"$ {typed.command}\n{printed}"
+            # The container keeps restarting, and its log ends in that line only between two runs.
+            wait_until(
+                lambda example=example: documents.matches(run(example), example.printed),
+                "the server to exit",
+            )
+            continue
+        printed = run(example)
+        assert documents.matches(printed, example.printed), f"$ {example.command}\n{printed}"
         if "repoURL" in example.command:
             application.settled(commit)
     application_file.write_text(rendered)
