@@ -10,9 +10,6 @@ metadata:
 spec:
   type: ClusterIP
   publishNotReadyAddresses: true  # an exporter that is not ready must not cut clients off
-  selector:
-    app.kubernetes.io/name: redis
-    app.kubernetes.io/managed-by: sturdis
-    statefulset.kubernetes.io/pod-name: redis-0
+  selector: {statefulset.kubernetes.io/pod-name: redis-0}
   ports:
   - {name: redis, protocol: TCP, port: 6379, targetPort: 6379}

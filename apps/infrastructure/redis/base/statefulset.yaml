@@ -31,7 +31,7 @@ spec:
         runAsUser: 999
         runAsGroup: 999
         fsGroup: 999
-        fsGroupChangePolicy: OnRootMismatch
+        fsGroupChangePolicy: Always
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: redis
