@@ -19,6 +19,9 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 TRIXIE = CACHE / "sturdis/trixie/bin"
 """Where scripts/trixie-packages puts programs; read before the tests get a home of their own."""
 
+BULLSEYE = CACHE / "sturdis/bullseye/bin"
+"""Where scripts/bullseye-packages puts Redis 6.0."""
+
 CONDA_FORGE = CACHE / "sturdis/servers"
 """Where scripts/servers installs its releases."""
 
@@ -113,6 +116,12 @@ EXTRA_ROWS = tuple(_from_conda_forge(*line) for line in ((6, 2), (7, 2), (7, 4),
 """Releases that run only in tests of formats, replication and the like."""
 
 ALL_ROWS = tuple(sorted((*ROWS, *EXTRA_ROWS), key=lambda row: (row.product, row.release)))
+
+REDIS_60 = Row(
+    "redis", (6, 0), "redis-6.0", lambda: shutil.which(BULLSEYE / "redis-server"),
+    "amd64 Debian: scripts/bullseye-packages",
+)  # fmt: skip
+"""The version that Azure Cache runs. It has tests of its own, so it is not in `ALL_ROWS`."""
 
 BY_NAME = {str(row): row for row in ALL_ROWS}
 """Rows by their test id, such as `redis-7.2`."""

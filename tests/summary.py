@@ -60,7 +60,8 @@ def _values(report: pytest.TestReport, wanted: str) -> list[str]:
 
 def _servers(passed: Iterable[pytest.TestReport]) -> Iterator[str]:
     needed = {tier for report in passed for tier in _values(report, tiers.NEEDED)}
-    if names := [row.exact_name() for row in matrix.ALL_ROWS if row.tier in needed]:
+    rows = (matrix.REDIS_60, *matrix.ALL_ROWS)
+    if names := [row.exact_name() for row in rows if row.tier in needed]:
         yield f"servers: {', '.join(names)}"
 
 

@@ -242,6 +242,7 @@ def _usual_ports() -> str:
 
 TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     **{row.tier: (f"{row.name} of the test matrix", row.missing) for row in matrix.ALL_ROWS},
+    matrix.REDIS_60.tier: ("Redis 6.0, which Azure Cache runs", matrix.REDIS_60.missing),
     "exporter": (f"redis_exporter {matrix.EXPORTER_RELEASE}", _exporter),
     "new-exporter": ("a redis_exporter as new as the default image", _new_exporter),
     "promtool": ("Prometheus' promtool, for the alerts", _promtool),
