@@ -17,6 +17,7 @@ from msgspec import DecodeError, Struct, json
 from sturdis import formats
 from sturdis.address import has_scheme
 from sturdis.bullmq import dialects
+from sturdis.bullmq.events import just_after
 from sturdis.bullmq.keys import STATES, is_marker
 from sturdis.bullmq.text import escaped, to_bytes, to_text
 from sturdis.errors import UsageError
@@ -220,9 +221,10 @@ class Pause(Struct, frozen=True):
     @property
     def first_event(self) -> str:
         """Where events after the pause begin, as XRANGE takes it; empty: not known."""
-        if self.after:
-            return f"({self.after}"
-        try:  # earlier releases noted only the minute
+        try:
+            if self.after:
+                return just_after(self.after)  # Redis 6.0 has no exclusive ranges
+            # Earlier releases noted only the minute.
             minute = datetime.fromisoformat(self.at).replace(tzinfo=UTC)
         except ValueError:
             return ""

@@ -24,11 +24,23 @@ local function pause()
   end
 end
 
+-- Moves the paused jobs to the tail of `wait`, in their order. Redis 6.0 has no LMOVE.
+-- Each batch is added before it is removed, so a server that refuses the RPUSH loses no job.
+-- LTRIM is avoided, because a backup takes it for a deletion of jobs.
+local function append_paused_to_wait(count)
+  local BATCH = 1000  -- `unpack` has a limit
+  for start = 0, count - 1, BATCH do
+    local ids = call("LRANGE", paused, start, start + BATCH - 1)
+    write("RPUSH", wait, unpack(ids))
+    for _ = 1, #ids do write("LPOP", paused) end
+  end
+end
+
 local function resume()
   local waiting, held = call("LLEN", wait), call("LLEN", paused)
   write("HDEL", meta, "paused", field)
   if held > 0 and held < waiting then
-    for _ = 1, held do write("LMOVE", paused, wait, "LEFT", "RIGHT") end
+    append_paused_to_wait(held)
   elseif held > 0 then
     for _ = 1, waiting do write("RPOPLPUSH", wait, paused) end  -- BullMQ 5 loses what is in both lists
     write("RENAME", paused, wait)

@@ -23,6 +23,9 @@ local function try(command, key, ...)
   end
   if is_refused("DEL", spare) then error("NOPERM this user lacks +del ~" .. base .. "*") end
   if command == "DEL" then return not is_refused("EXISTS", key, ...) end  -- all are keys
+  if command == "UNLINK" then  -- trying it with its other keys would delete them
+    return not (is_refused("EXISTS", key, ...) or is_refused("UNLINK", spare))
+  end
   local may_not = is_refused("EXISTS", key) or is_refused(command, spare, ...)
   call("DEL", spare)
   return not may_not

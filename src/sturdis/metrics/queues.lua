@@ -11,7 +11,8 @@ local refused, is_elsewhere
 local function ask(...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then  -- a key of another type, or the ACL forbids it
-    refused = refused or reply.err:find("permission")
+    -- The second text is that of Redis 6 and 7.0.
+    refused = refused or reply.err:find("permission") or reply.err:find("The user executing")
     for _, sign in ipairs({"same slot", "non local key", "rehashing", "cluster is down", "not served"}) do
       is_elsewhere = is_elsewhere or reply.err:find(sign)
     end

@@ -12,6 +12,9 @@ from sturdis.replies import ErrorReply, Reply, text
 
 SCRIPT = (pkgutil.get_data("sturdis.metrics", "queues.lua") or b"").decode()
 
+SCRIPT_WITHOUT_FLAGS = SCRIPT.partition("\n")[2]
+"""The script for Redis 6, which cannot compile the `#!lua` line that marks it as read-only."""
+
 AT_ONCE = 100
 """Queues per script call. Such a call blocks other clients for 1 to 2 ms."""
 
@@ -75,16 +78,27 @@ def examine(link: Connection, found: Sequence[QueueFigures], now_ms: int) -> Ite
 
 def _lines(link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int) -> list[Reply]:
     """Return the script's line for each queue; it runs once for each batch."""
+    try:
+        return _run(link, SCRIPT, batches, now_ms)
+    except RefusedError as error:
+        if "Error compiling script" not in str(error):
+            raise
+    return _run(link, SCRIPT_WITHOUT_FLAGS, batches, now_ms)
+
+
+def _run(
+    link: Connection, script: str, batches: Sequence[Sequence[Queue]], now_ms: int
+) -> list[Reply]:
     recent = now_ms - RECENT_SECONDS * 1000
     keys = ((name.key("") for name in batch) for batch in batches)
     try:
-        results = ask(link, [("EVAL", SCRIPT, 0, now_ms, recent, *batch) for batch in keys])
+        results = ask(link, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys])
     except RefusedError as error:
         if not ErrorReply(str(error)).wants_key:
             raise
         # Only as a fallback, since the ACL requires write access to any key that a script declares.
         runs = (
-            ("EVAL", SCRIPT, 1, name.key("meta"), now_ms, recent, name.key(""))
+            ("EVAL", script, 1, name.key("meta"), now_ms, recent, name.key(""))
             for batch in batches
             for name in batch
         )

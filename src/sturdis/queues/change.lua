@@ -67,10 +67,17 @@ local function apply()
   return true, failure
 end
 
+-- ZMSCORE would do this in one call, but Redis 6.0 does not have it.
+local function read_scores()
+  local scores = {}
+  for index, id in ipairs(ids) do scores[index] = call("ZSCORE", state, id) end
+  return scores
+end
+
 -- Returns for each id its offset from the tail of a list, or its score; false: it is not there.
 local function locate()
   if is_range or #ids == 0 or option == "preview" then return ids end
-  if not is_list then return call("ZMSCORE", state, unpack(ids)) end
+  if not is_list then return read_scores() end
   local window, indexes, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
   for index, id in ipairs(ids) do indexes[id], places[index] = index, false end
   local length = #window

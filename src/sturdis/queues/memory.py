@@ -132,12 +132,13 @@ def _sample_ids(link: Link, queue: Queue, state: State, size: int) -> Sequence[s
     if size <= sample_size:
         read = "LRANGE" if state.count == "LLEN" else "ZRANGE"
         (reply,) = ask(link, [(read, key, 0, -1)])
-    elif state.count == "ZCARD":
-        (reply,) = ask(link, [("ZRANDMEMBER", key, sample_size)])
-    else:
-        indexes = random.sample(range(size), sample_size)
-        reply = tuple(ask(link, [("LINDEX", key, index) for index in indexes]))
-    return texts(reply)
+        return texts(reply)
+    indexes = random.sample(range(size), sample_size)
+    if state.count == "LLEN":
+        return texts(tuple(ask(link, [("LINDEX", key, index) for index in indexes])))
+    # Redis 6.0 has no ZRANDMEMBER.
+    members = ask(link, [("ZRANGE", key, index, index) for index in indexes])
+    return [job for member in members for job in texts(member)]
 
 
 def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]:

@@ -1,18 +1,21 @@
-"""Substitutes for commands that providers often deny: MEMORY USAGE and CLIENT LIST."""
+"""Substitutes for commands that some servers lack: MEMORY USAGE, CLIENT LIST and HRANDFIELD."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from sturdis.facts import Unseen
-from sturdis.redis import ranges
-from sturdis.redis.client import Connection, Link, RefusedError, ask, info
+from sturdis.redis import budget, ranges
+from sturdis.redis.client import AT_ONCE, Connection, Link, RefusedError, ask, info
 from sturdis.replies import ErrorReply, Reply, count, number, strings
 
 Key = str | bytes
 
 ELEMENTS = 20
 """Number of elements sampled to estimate a key's size; enough for all fields of a job."""
+
+SMALL_HASH = 100
+"""The most fields that a hash may have for all its field names to be read at once."""
 
 KEY_BYTES, ELEMENT_BYTES = 64, 4
 """Approximate overhead in bytes of a key and of an element."""
@@ -67,9 +70,45 @@ LENGTHS: Mapping[Reply, str] = {
 }  # fmt: skip
 
 
+def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequence[bytes]]:
+    """Return up to `most` field names of each hash, and at least one if the hash exists.
+
+    Raises:
+        RefusedError: The user may not read a key, or the server has no room for the reply.
+    """
+    try:
+        return [*map(strings, ask(link, (("HRANDFIELD", key, most) for key in keys)))]
+    except RefusedError as error:
+        if not lacks_command(ErrorReply(str(error))):  # Redis 6.0 does not have it
+            raise
+    # HKEYS is preferred, because HSCAN also returns the values, which may be large.
+    lengths = ask(link, (("HLEN", key) for key in keys))
+    small = [key for key, size in zip(keys, lengths, strict=True) if count(size) <= SMALL_HASH]
+    listed: dict[Key, Sequence[bytes]] = {}
+    keys_at_once = max(1, budget.page(link, AT_ONCE, SMALL_HASH * budget.ENTRY_BYTES))
+    for start in range(0, len(small), keys_at_once):
+        batch = small[start : start + keys_at_once]
+        replies = ask(link, (("HKEYS", key) for key in batch))
+        listed.update(zip(batch, map(strings, replies), strict=True))
+    return [(listed[key] if key in listed else _scan_fields(link, key))[:most] for key in keys]
+
+
+def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:
+    """Return the field names in the first page of HSCAN that is not empty."""
+    cursor = b"0"
+    while True:
+        (page,) = ask(link, [("HSCAN", key, cursor, "COUNT", 1)])
+        cursor, entries = page if isinstance(page, tuple) else (b"0", ())
+        if entries or cursor == b"0":
+            return strings(entries)[::2]
+
+
 def _field_sizes(link: Connection, keys: Sequence[Key]) -> dict[Key, list[int]]:
     """Return the bytes of some fields of each hash. Their values may be too large to read."""
-    names = [*map(strings, link.call_all([("HRANDFIELD", key, ELEMENTS) for key in keys]))]
+    try:
+        names = sample_fields(link, keys, ELEMENTS)
+    except RefusedError:
+        return {}
     fields = [(key, name) for key, sample in zip(keys, names, strict=True) for name in sample]
     lengths = link.call_all([("HSTRLEN", *field) for field in fields])
     sizes = defaultdict(list)

@@ -7,7 +7,7 @@ from itertools import islice
 from sturdis.bullmq import invariants, layout
 from sturdis.bullmq.invariants import JobFacts
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis import events
+from sturdis.redis import events, fallbacks
 from sturdis.redis.client import RefusedError, ask, ask_each
 from sturdis.replies import Command, count, strings
 
@@ -15,7 +15,6 @@ MAX_EVENTS = 20_000
 """Events to read: twice the 10,000 that BullMQ keeps by default."""
 
 _FIRST_MEMBER: dict[str, Command] = {
-    "hash": ("HRANDFIELD", 1),
     "set": ("SRANDMEMBER", 1),
     "zset": ("ZRANGE", 0, 0),
 }
@@ -92,15 +91,20 @@ def _with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[
     parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
+    flow_hashes: list[tuple[bytes, bytes]] = []
     for job, (hash_ttl, *part_ttls) in zip(ids, ask_each(link, batches), strict=True):
         if any(isinstance(ttl, int) and ttl >= 0 for ttl in (hash_ttl, *part_ttls)):
             yield job
             continue
         for (suffix, kind), ttl in zip(parts.items(), part_ttls, strict=True):
-            if ttl == -1 and kind in _FIRST_MEMBER:
+            if ttl == -1 and kind == "hash":
+                flow_hashes.append((job, key(job + suffix)))
+            elif ttl == -1 and kind in _FIRST_MEMBER:
                 verb, *rest = _FIRST_MEMBER[kind]
                 flow_keys.append((job, (verb, key(job + suffix), *rest)))
     replies = ask(link, [command for _job, command in flow_keys])
-    for (job, _command), members in zip(flow_keys, replies, strict=True):
-        if not all(map(layout.may_be_job_key, strings(members))):
+    fields = fallbacks.sample_fields(link, [hash_key for _job, hash_key in flow_hashes], 1)
+    jobs = [job for job, _key in (*flow_keys, *flow_hashes)]
+    for job, members in zip(jobs, (*map(strings, replies), *fields), strict=True):
+        if not all(map(layout.may_be_job_key, members)):
             yield job
