@@ -28,8 +28,14 @@ Command = Callable[..., Any]
 
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
+if TYPE_CHECKING:
+    _FloatParamType = click.ParamType[float]
+    _StringParamType = click.ParamType[str]
+else:  # ParamType is generic only from click 8.4.
+    _FloatParamType = _StringParamType = click.ParamType
 
-class Age(click.ParamType[float]):
+
+class Age(_FloatParamType):
     """A duration with its unit, such as 90s, 1h30m or 2 days, in seconds."""
 
     name = "age"
@@ -193,7 +199,7 @@ def _free_name(wanted: str) -> str:
     return name
 
 
-class ContextName(click.ParamType[str]):
+class ContextName(_StringParamType):
     """A context of the kubeconfig. An empty one is most often a variable that is not set."""
 
     name = "context"
