@@ -170,10 +170,9 @@ def test_verify_and_doctor_read_the_queues_of_bullmq(changed_by_bullmq):
     diagnosis = json.loads(sturdis("doctor", url, "--json").stdout)
 
     verdicts = {check["id"]: check["verdict"] for check in checks}
-    assert (verdicts["bullmq.job"], verdicts["bullmq.features"]) == ("pass", "pass")
-    # Sturdis has no table of this version's bugs, and its INFO does not report maxclients.
+    assert {verdicts[check] for check in ("bullmq.job", "bullmq.features", "clients")} == {"pass"}
     unknown = {check for check, verdict in verdicts.items() if verdict == "unknown"}
-    assert unknown <= {"server.defects", "clients"}
+    assert unknown <= {"server.defects"}  # Sturdis has no table of this version's bugs
     assert diagnosis["unseen"] == []
     assert "drop-open-ours" in json.dumps(diagnosis["findings"])  # no worker takes its jobs
 

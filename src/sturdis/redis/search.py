@@ -78,6 +78,7 @@ def search_queues(
     one_node: bool = False,
     progress: Progress | None = None,
     known: KnownQueues | None = None,
+    least_step: int = 0,
 ) -> QueueSearch:
     """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
 
@@ -90,6 +91,7 @@ def search_queues(
         one_node: The target is this node of a cluster alone.
         progress: Called with the coverage after each step of the scan.
         known: Earlier searches to build on; only used with `one_node`.
+        least_step: The fewest keys that one SCAN examines; not used with `known`.
 
     Raises:
         RefusedError: The user may not list or read keys.
@@ -102,18 +104,27 @@ def search_queues(
         if cache:
             name_search = _search_again(masters, cache, min(sample, known_queues.SAMPLE), seconds)
         else:
-            name_search = search_names(masters, sample=sample, seconds=seconds, progress=progress)
-        deadline = time.monotonic() + look_seconds
-        databases = tuple(
-            _read(masters, db, found_names, deadline, late_ms)
-            for db, found_names in name_search.databases.items()
-        )
-        unread = sum(len(database.left_out) for database in databases)
-        coverage = updated(name_search.coverage, masters, unread=unread)
+            name_search = search_names(
+                masters, sample=sample, seconds=seconds, progress=progress, least_step=least_step
+            )
+        found = _read_databases(masters, name_search, look_seconds, late_ms)
         if cache:
-            cache.remember(databases)
-            cache.is_complete = coverage.is_complete
-        return QueueSearch(databases, coverage)
+            cache.remember(found.databases)
+            cache.is_complete = found.coverage.is_complete
+        return found
+
+
+def _read_databases(
+    masters: Masters, name_search: NameSearch, seconds: float, late_ms: int
+) -> QueueSearch:
+    """Read the queues that a search has found, for about `seconds` at most."""
+    deadline = time.monotonic() + seconds
+    databases = tuple(
+        _read(masters, db, found_names, deadline, late_ms)
+        for db, found_names in name_search.databases.items()
+    )
+    unread = sum(len(database.left_out) for database in databases)
+    return QueueSearch(databases, updated(name_search.coverage, masters, unread=unread))
 
 
 def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:

@@ -9,7 +9,7 @@ from sturdis import providers
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.facts import KeySample, Unseen, not_searched
-from sturdis.redis import client, queues
+from sturdis.redis import budget, client, queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.known_queues import KnownQueues
 from sturdis.redis.queues import FoundQueues
@@ -21,6 +21,9 @@ SAMPLE = 500
 
 SEARCH_SECONDS = 5.0
 """Time limit of the search for queues: about 10 million keys nearby, 1.5 million at 30 ms RTT."""
+
+KEYS_PER_SCAN = 5_000
+"""SCAN's COUNT, if the server has room for the reply. Such a call blocks for about 2 ms."""
 
 LOOK_SECONDS = 15.0
 """Time limit for reading the queues that were found."""
@@ -55,6 +58,7 @@ def read_keys(
             look_seconds=LOOK_SECONDS,
             one_node=True,
             known=known,
+            least_step=0 if known else budget.page(link, KEYS_PER_SCAN),
         )
     )
     if isinstance(search, Unseen):

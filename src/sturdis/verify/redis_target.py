@@ -32,7 +32,6 @@ from sturdis.facts import (
 )
 from sturdis.liveness import START_SECONDS
 from sturdis.local import machine
-from sturdis.metrics import http
 from sturdis.redis import client as redis_client
 from sturdis.redis import dragonfly, sentinels
 from sturdis.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
@@ -41,6 +40,7 @@ from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
 from sturdis.verify import key_sample, own_keys, server_state
+from sturdis.verify.background_imports import importing
 from sturdis.verify.checks.bullmq import UNDECLARED
 from sturdis.verify.checks.server_errors import PAUSED
 from sturdis.verify.key_sample import SEARCH_SECONDS, read_keys
@@ -350,7 +350,8 @@ class RedisTarget:
             # Right after INFO, because the process is identified by its uptime.
             host = _machine(connection, info, config, changes, cache)
             # Before any key of this run exists.
-            keys = read_keys(connection, self._search_seconds, self._known)
+            with importing(self._modules_needed_later()):
+                keys = read_keys(connection, self._search_seconds, self._known)
             fields = {} if isinstance(info, Unseen) else info
             slots = _slots(connection, fields)
             paused = server_state.are_writes_paused(connection)
@@ -360,7 +361,7 @@ class RedisTarget:
                 commands=self._commands,
                 ping=ping,
                 config=config,
-                info=info,
+                info=_with_maxclients(connection, info, config),
                 guarded=self._guarded,
                 machine=host,
                 password_required=password_required(address),
@@ -399,6 +400,13 @@ class RedisTarget:
         end = functools.partial(shut_down, self._address)
         return restart_server(self._address, end, self._start_seconds)
 
+    def _modules_needed_later(self) -> list[str]:
+        """Return the slow modules that the write tests and the scrape will import."""
+        modules = [] if self._read_only else ["sturdis.redis.bullmq_job"]
+        if self._metrics_url is not None:
+            modules += ["sturdis.metrics.http", "prometheus_client.parser"]
+        return modules
+
     def _test_writes(
         self,
         connection: Link,
@@ -423,6 +431,8 @@ class RedisTarget:
     def _scrape(self) -> Scrape | NoScrape | NotVisible:
         if self._metrics_url is None:
             return NotVisible("no metrics endpoint is known for this server")
+        from sturdis.metrics import http
+
         return http.fetch(self._metrics_url)
 
 
@@ -459,6 +469,22 @@ def _ping(connection: Link) -> Pinged | Unseen:
     reply = connection.call("PING")
     milliseconds = (time.perf_counter() - started) * 1000
     return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
+
+
+def _with_maxclients(
+    connection: Link,
+    info: Mapping[str, str] | Unseen,
+    config: Mapping[str, str] | NotVisible | Unseen,
+) -> Mapping[str, str] | Unseen:
+    """Return INFO with `maxclients` added from CONFIG GET if it is missing, as on Redis 6.0."""
+    if isinstance(info, Unseen) or "maxclients" in info or servers.is_dragonfly(info):
+        return info
+    if not isinstance(config, Mapping):  # CONFIG GET would be refused again
+        return info
+    match connection.call("CONFIG", "GET", "maxclients"):
+        case (_name, bytes() as limit):
+            return {**info, "maxclients": text(limit)}
+    return info
 
 
 def _replicates(info: Mapping[str, str]) -> bool:
