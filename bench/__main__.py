@@ -44,11 +44,15 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "logs": logs.run,
 }
 
+PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
+"""Parts of the benchmarks above, which run by themselves only when they are named."""
+
 
 def main(names: list[str]) -> int:
     """Run the benches named, or all; 1 when a limit is not kept."""
     os.environ.pop("STURDIS_TARGET", None)
-    kept = [BENCHES[name]() for name in names or BENCHES]
+    known = {**BENCHES, **PARTS}
+    kept = [known[name]() for name in names or BENCHES]
     return 0 if all(kept) else 1
 
 

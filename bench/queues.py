@@ -38,6 +38,13 @@ FILLED_AT_ONCE = 5_000
 ROUNDS = 2
 """Of `clean`, in turns with BullMQ. The best of each counts, since other processes only add."""
 
+GROWTH_PAIRS = 3
+"""Runs of `remove` on the short and the long queue, in turns. The median ratio counts.
+
+On a shared core, the CPU time of the same work doubles for seconds at a time.
+The run on the short queue takes less than a second, so a single pair is not reliable.
+"""
+
 SAMPLED = 100
 """Jobs that BullMQ removes: it searches the list for each, so all would take minutes."""
 
@@ -131,22 +138,34 @@ def longest_step(name: str, link: Measured) -> bool:
     return at_most(label, max(steps), link.step_limit, "ms")
 
 
+def removal_cost(server: Server, link: Measured, size: int) -> float:
+    """Remove every tenth job of a new queue, and return the server's µs for each removed job."""
+    total_ms = cost_ms(server, "wait", size, partial(remove_tenth, link))
+    left = server.call("LRANGE", QUEUE.key("wait"), 0, -1)
+    assert left == tuple(b"%d" % job for job in range(size, 0, -1) if job % 10)
+    return 1000 * total_ms / (size // 10)
+
+
 def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[bool]:
     """Measure `remove`, and yield for each figure whether its limit is kept."""
     each = []
     for size in sizes:
         name = f"remove every tenth of {size:,} waiting jobs"
-        ours = 1000 * cost_ms(server, "wait", size, partial(remove_tenth, link)) / (size // 10)
-        left = server.call("LRANGE", QUEUE.key("wait"), 0, -1)
-        assert left == tuple(b"%d" % job for job in range(size, 0, -1) if job % 10)
+        ours = removal_cost(server, link, size)
         sample = range(10, size + 1, size // SAMPLED)
         work = partial(bullmq, server, "remove", *sample)
         theirs = 1000 * cost_ms(server, "wait", size, work) / len(sample)
         yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} µs a job)", ours / theirs, 1, "x")
         yield longest_step(name, link)
         each.append(ours)
-    growth = f"remove: CPU a job at {sizes[-1]:,} over {sizes[0]:,} ({each[-1] / each[0]:.2f})"
-    yield at_most(growth, each[-1] / each[0], 1.5, "x")
+    ratios = [each[-1] / each[0]]
+    for _pair in range(GROWTH_PAIRS - 1):
+        short_queue_cost = removal_cost(server, link, sizes[0])
+        ratios.append(removal_cost(server, link, sizes[-1]) / short_queue_cost)
+    link.steps = []
+    listed = ", ".join(f"{ratio:.2f}" for ratio in ratios)
+    growth = f"remove: CPU a job at {sizes[-1]:,} over {sizes[0]:,} ({listed})"
+    yield at_most(growth, statistics.median(ratios), 1.5, "x")
 
 
 def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
@@ -186,6 +205,17 @@ def run_changes(sizes: Sequence[int] = SIZES) -> bool:
             kept += removing(server, link, sizes)
             kept.append(queue_export.restoring(server, Path(folder), sizes))
             kept += cleaning(server, link, sizes[-1])
+    return all(kept)
+
+
+def run_remove() -> bool:
+    """Measure only `remove`, on the embedded Valkey; tell whether its limits are kept."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        start_server(Path(folder)) as server,
+        contextlib.closing(Measured(server)) as link,
+    ):
+        kept = list(removing(server, link, SIZES))
     return all(kept)
 
 
