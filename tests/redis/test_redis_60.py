@@ -306,3 +306,14 @@ def test_repair_that_lacks_a_permission_deletes_nothing(redis_60):
 
         assert "+zrem" in result.stderr, result.stdout + result.stderr
         assert contents(link) == before
+
+
+def test_state_key_of_another_type_does_not_make_jobs_look_duplicated(link):
+    add(link, 1, 2)
+    link.call("SET", QUEUE.key("delayed"), "a string")
+
+    problems = json.loads(queues(link, "check", "--json").stdout)["problems"]
+
+    kinds = {problem["kind"] for problem in problems}
+    assert "key.type" in kinds
+    assert "job.twice" not in kinds

@@ -479,11 +479,17 @@ def ask(
         for command, reply in zip(sent, received, strict=True):
             is_refused = isinstance(reply, ErrorReply) and reply.withheld
             if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0
-                scores = (("ZSCORE", command[1], member) for member in command[2:])
-                replies.append(tuple(ask(connection, scores, measure=False)))
+                replies.append(_scores_one_by_one(connection, command))
             else:
                 replies.append(checked(command, reply))
     return replies
+
+
+def _scores_one_by_one(connection: Connection, zmscore: Command) -> Reply:
+    """Return what ZMSCORE would reply, including its single error for a key of another type."""
+    commands = (("ZSCORE", zmscore[1], member) for member in zmscore[2:])
+    scores = tuple(ask(connection, commands, measure=False))
+    return next((score for score in scores if isinstance(score, ErrorReply)), scores)
 
 
 def checked(command: Command, reply: Reply) -> Reply:
