@@ -40,7 +40,6 @@ from sturdis.replies import Command, ErrorReply, Reply, text
 from sturdis.slots import SlotMap
 from sturdis.slots import parse as parse_slots
 from sturdis.verify import key_sample, own_keys, server_state
-from sturdis.verify.background_imports import importing
 from sturdis.verify.checks.bullmq import UNDECLARED
 from sturdis.verify.checks.server_errors import PAUSED
 from sturdis.verify.key_sample import SEARCH_SECONDS, read_keys
@@ -350,8 +349,7 @@ class RedisTarget:
             # Right after INFO, because the process is identified by its uptime.
             host = _machine(connection, info, config, changes, cache)
             # Before any key of this run exists.
-            with importing(self._modules_needed_later()):
-                keys = read_keys(connection, self._search_seconds, self._known)
+            keys = read_keys(connection, self._search_seconds, self._known)
             fields = {} if isinstance(info, Unseen) else info
             slots = _slots(connection, fields)
             paused = server_state.are_writes_paused(connection)
@@ -399,13 +397,6 @@ class RedisTarget:
         """
         end = functools.partial(shut_down, self._address)
         return restart_server(self._address, end, self._start_seconds)
-
-    def _modules_needed_later(self) -> list[str]:
-        """Return the slow modules that the write tests and the scrape will import."""
-        modules = [] if self._read_only else ["sturdis.redis.bullmq_job"]
-        if self._metrics_url is not None:
-            modules += ["sturdis.metrics.http", "prometheus_client.parser"]
-        return modules
 
     def _test_writes(
         self,
