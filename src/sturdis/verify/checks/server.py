@@ -67,7 +67,10 @@ def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
         return passed(f"{release}, known from its release notes; Sturdis is not tested with it")
     if release.newer_than_tables:
         return passed(f"{release}, newer than the versions that Sturdis is tested with")
-    return warned(f"{release} is untested", _leave_unknown_line(facts, release))
+    evidence = f"{release} is untested"
+    if release.product == "redis" and release.version[:2] == (6, 0):
+        evidence = f"{release} is supported as a target, but Sturdis does not track its bugs"
+    return warned(evidence, _leave_unknown_line(facts, release))
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
