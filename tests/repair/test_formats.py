@@ -69,7 +69,9 @@ def test_keys_whose_database_is_lost_are_counted_until_the_user_specifies_it(tmp
     assert (readable > 180, plan["keys"]["repaired"]) == (True, {})
     text = sturdis("repair", str(data), "--dry-run").stdout
     assert f"{readable} readable keys" in text
-    assert "--assume-database" in text
+    assert f"cart ({readable})" in text
+    refused = sturdis("repair", str(data), "--yes")
+    assert (refused.returncode, "--assume-database 0 --yes" in refused.stderr) == (2, True)
 
     assert sturdis("repair", str(data), "--assume-database", "3", "--yes").returncode == 0
     with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:

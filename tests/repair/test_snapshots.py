@@ -75,6 +75,13 @@ def test_user_can_specify_the_database():
     assert kept(damaged(others="bull:mails"), {}, stated=5)[5, "B"] > 20
 
 
+def test_the_specified_database_does_not_merge_two_parts():
+    first = keys(0, "of A", *(f"bull:mails:{n}" for n in range(20)))
+    second = keys(3, "of B", *(f"bull:orders:{n}" for n in range(30)))
+    text = b"REDIS0010" + b"\xf9" * 60 + first[60:] + b"\xf9" * 60 + second[60:] + END
+    assert [*kept(text, {}, stated=0)] == [(0, "A")]
+
+
 @pytest.mark.parametrize("seed", range(200))
 def test_no_key_changes_its_database(seed):
     rnd = dice(seed)

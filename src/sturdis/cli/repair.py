@@ -17,6 +17,7 @@ from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
 from sturdis.cli.shared.progress import show_copying
 from sturdis.commands import PLAIN, option_words
+from sturdis.errors import UsageError
 
 if TYPE_CHECKING:
     from sturdis.repair.jobs import Resolution
@@ -37,8 +38,15 @@ def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = Non
         return "\n".join((f"{head}: {plan.server} loads it, {_jobs_in_all(plan)}", *_notes(plan)))
     if dry_run or not repaired.done:
         return plan_text(plan)
+    left_out = []
+    if keys := plan.losses.unplaced_keys:
+        left_out.append(
+            f"left out {units.counted(keys, 'readable key')}; to keep them, undo the repair, "
+            "and repeat it with --assume-database"
+        )
     return "\n".join((
         f"repaired {plan.folder}",
+        *left_out,
         f"copy     {plan.keep}    (the backup; delete it when all is well)",
         f"next     {_next(plan, server)}",
         f"undo     {PLAIN.sturdis('repair', '--undo', plan.folder)}",
@@ -139,11 +147,39 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
         yield _line(
             "left out", f"{records} of the base: possibly fields of a damaged hash, not keys"
         )
+    for part in losses.unplaced:
+        readable = units.counted(part.keys, "readable key")
+        prefixes = [f"{prefix} ({count:,})" for prefix, count in part.by_prefix.items()]
+        highest = "or higher" if part.highest is None else f"to {part.highest}"
+        yield _line("left out", f"{readable} of the base: the damage hides the database number")
+        yield _more(f"Queues and other key prefixes: {units.listed(prefixes, SHOWN)}")
+        yield _more(f"They were in database {part.lowest} {highest}.")
     if losses.unplaced:
-        unplaced = units.counted(losses.unplaced, "readable key")
-        yield _line("left out", f"{unplaced} of the base: the damage hides the database number")
-        yield _more("If you know the database, add --assume-database NUMBER.")
+        yield _more("To keep them, pass the number from that range: --assume-database NUMBER")
         yield _more("Applications use database 0 unless their Redis URL or options select another.")
+    if len(losses.unplaced) > 1:
+        yield _more(
+            "The number applies to the first part that it fits. Check the job counts below."
+        )
+
+
+def _require_database(plan: "Plan", command: Sequence[str]) -> None:
+    """Refuse to leave out most of the data unasked, when one option could keep it.
+
+    Raises:
+        UsageError: `usage.not_agreed`.
+    """
+    if plan.losses.unplaced_keys <= sum(plan.keys_after.values()):
+        return
+    lowest = str(plan.losses.unplaced[0].lowest)
+    raise UsageError(
+        "usage.not_agreed",
+        "nothing was changed",
+        why="most of the readable keys would be left out, because their database is unknown",
+        do=f"if they were in database {lowest}: "
+        f"{PLAIN.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
+        "to leave them out, run the command in a terminal without --yes",
+    )
 
 
 def _file_lines(file: "FilePlan") -> Iterator[str]:
@@ -264,7 +300,16 @@ def result_values(repaired: "Repaired") -> dict[str, object]:
             "keys_of_base": plan.losses.keys,
             "names": list(plan.losses.names),
             "possible_hash_fields": plan.losses.possible_fields,
-            "keys_without_database": plan.losses.unplaced,
+            "keys_without_database": plan.losses.unplaced_keys,
+            "parts_without_database": [
+                {
+                    "keys": part.keys,
+                    "by_prefix": part.by_prefix,
+                    "lowest_database": part.lowest,
+                    "highest_database": part.highest,
+                }
+                for part in plan.losses.unplaced
+            ],
         },
     }
 
@@ -332,13 +377,14 @@ def command(
         return
     from sturdis.repair import run
 
-    database = None if assume_database is None else str(assume_database)
-    options = {"--server": server, "--keep": str(keep or ""), "--assume-database": database}
-    typed = option_words(options)
+    typed = ("repair", str(data), *option_words({"--server": server, "--keep": str(keep or "")}))
+    assumed = () if assume_database is None else ("--assume-database", str(assume_database))
 
     def agree(plan: "Plan") -> bool:
         output.text(plan_text(plan), err=True)
-        do = PLAIN.sturdis("repair", str(data), *typed, "--yes")
+        if yes:
+            _require_database(plan, typed)
+        do = PLAIN.sturdis(*typed, *assumed, "--yes")
         cli_output.ask("Repair it?", yes=yes, refused="nothing was changed", do=do)
         return True
 

@@ -41,7 +41,7 @@ class Evidence:
     written: Mapping[int, Iterable[bytes]]
     """The keys that later commands wrote, by database."""
     stated: int | None = None
-    """The database that the user specified for keys without other evidence."""
+    """The database that the user specified for the first keys without other evidence."""
 
 
 NO_EVIDENCE = Evidence({})
@@ -73,28 +73,37 @@ def place(
         return [], []
     known = _KnownKeys(data, announced, evidence.written)
     known.add(run for run in certain if any(part.may_be_in(run.database) for part in stretches))
+    placed, unplaced = _place_by_names(stretches, known)
+    if evidence.stated is None:
+        return placed, unplaced
+
+    # The user's number settles one stretch. Later ones may be of another database.
+    for stretch in unplaced:
+        is_possible = stretch.may_be_in(evidence.stated)
+        if is_possible and (runs := known.additions(stretch, evidence.stated)) is not None:
+            known.add(runs)
+            others = [other for other in unplaced if other is not stretch]
+            similar, unplaced = _place_by_names(others, known)
+            return [*placed, *runs, *similar], unplaced
+    return placed, unplaced
+
+
+def _place_by_names(
+    stretches: Sequence[Stretch], known: "_KnownKeys"
+) -> tuple[list[Run], list[Stretch]]:
+    """Place each stretch for which exactly one database fits. Return the others in file order."""
     placed: list[Run] = []
     unplaced: list[Stretch] = []
     # The longest goes first: a short one may be a stale page that repeats some of its keys.
     for stretch in sorted(stretches, key=lambda stretch: -stretch.keys):
-        runs = _placed(stretch, known, evidence.stated)
-        if runs is None:
-            unplaced.append(stretch)
+        candidates = filter(stretch.may_be_in, known.databases_with_similar_keys(stretch))
+        fitting = [runs for db in candidates if (runs := known.additions(stretch, db)) is not None]
+        if len(fitting) == 1:
+            known.add(fitting[0])
+            placed += fitting[0]
         else:
-            known.add(runs)
-            placed += runs
-    return placed, unplaced
-
-
-def _placed(stretch: Stretch, known: "_KnownKeys", stated: int | None) -> list[Run] | None:
-    """Return the runs of a stretch in the only database that fits; None if there is no such one."""
-    candidates = filter(stretch.may_be_in, known.databases_with_similar_keys(stretch))
-    fitting = [runs for db in candidates if (runs := known.additions(stretch, db)) is not None]
-    if len(fitting) == 1:
-        return fitting[0]
-    if stated is not None and stretch.may_be_in(stated):
-        return known.additions(stretch, stated)
-    return None
+            unplaced.append(stretch)
+    return placed, sorted(unplaced, key=lambda stretch: stretch.runs[0].start)
 
 
 class _KnownKeys:

@@ -3,6 +3,7 @@
 import functools
 import itertools
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -11,7 +12,8 @@ from sturdis.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.aof.resp import Span
 from sturdis.bullmq.keys import LONGEST_ID
 from sturdis.bullmq.text import to_bytes, to_text
-from sturdis.rdb.placement import Evidence
+from sturdis.rdb import databases
+from sturdis.rdb.placement import Evidence, Stretch, key_prefix
 from sturdis.repair import filesets, jobs, mending, regions, snapshots
 from sturdis.repair.filesets import FileSet
 from sturdis.repair.jobs import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
@@ -19,6 +21,7 @@ from sturdis.repair.mending import Increment, MendedFiles, Note
 from sturdis.repair.readable import Readable
 from sturdis.repair.regions import Gap, GapKind
 from sturdis.repair.snapshots import BaseState, Snapshot
+from sturdis.units import printable
 
 Counts = Mapping[str, Mapping[str, int]]
 """Job counts by queue and state."""
@@ -43,6 +46,18 @@ class FilePlan:
 
 
 @dataclass(frozen=True)
+class UnplacedKeys:
+    """Consecutive keys of a base, which are readable although their database is not."""
+
+    keys: int
+    by_prefix: Mapping[str, int]
+    """Their number by key prefix, which for BullMQ is the queue; the most frequent first."""
+    lowest: int
+    highest: int | None
+    """The range of databases that they can be in; None if it has no upper end."""
+
+
+@dataclass(frozen=True)
 class Losses:
     """The losses that the readable data reveals."""
 
@@ -54,8 +69,13 @@ class Losses:
     """The readable key names in lost regions of the base."""
     possible_fields: int = 0
     """The number of records in the base that are left out because they may be hash fields."""
-    unplaced: int = 0
-    """The number of keys in the base that are left out because their database is unknown."""
+    unplaced: tuple[UnplacedKeys, ...] = ()
+    """The parts of the base that are left out because their database is unknown."""
+
+    @property
+    def unplaced_keys(self) -> int:
+        """The number of keys in all those parts."""
+        return sum(part.keys for part in self.unplaced)
 
 
 @dataclass(frozen=True)
@@ -397,5 +417,17 @@ def losses(
     names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
     if draft.snapshot is None or salvaged is None:
         return Losses(lost)
-    unplaced = sum(stretch.keys for stretch in salvaged.unplaced)
+    base = draft.parts.files.base
+    text = draft.parts.texts[base.name] if base else b""
+    unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
     return Losses(lost, draft.snapshot.missing, names, salvaged.possible_fields, unplaced)
+
+
+def _unplaced_keys(base: bytes, stretch: Stretch) -> UnplacedKeys:
+    prefixes = Counter(
+        printable(to_text(key_prefix(record.key or b"")))
+        for run in stretch.runs
+        for record in databases.keys(base, run)
+    )
+    highest = None if stretch.below is None else stretch.below - 1
+    return UnplacedKeys(stretch.keys, dict(prefixes.most_common(NAMES)), stretch.lowest, highest)
