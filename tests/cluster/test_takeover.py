@@ -105,9 +105,12 @@ class Takeover:
             for section, keys in yaml.safe_load("\n".join(lines)).items():
                 self.sections[section] = current[section] | keys
             self.applying.spec(**self.sections)
-        elif "put it into the key password" in advice:
-            secret = ("secret", "generic", "redis-passwords", f"--from-literal=password={PASSWORD}")
-            self.applying.kubectl("create", *secret)
+        elif advice.startswith("set REDISCLI_AUTH"):
+            command = advice.splitlines()[1]
+            # A wrong password first: that is refused too, and its advice corrects the Secret.
+            password = "wrong" if " create " in command else PASSWORD
+            done = typed(f"REDISCLI_AUTH={password}; {command}", folder)
+            assert done.returncode == 0, done.stderr
         else:
             done = typed(advice.partition("    ")[0], folder)
             assert done.returncode == 0, done.stderr

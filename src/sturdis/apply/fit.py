@@ -94,12 +94,11 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
             "password",
         )
     elif spec.access.password_secret and server.accepts_secret is False:
-        edit = facts.commands.kubectl("edit", "secret", spec.access.password_secret)
         yield ClusterError(
             "cluster.secret",
             what,
             why=f"the running server refuses the password in {_secret(spec)}",
-            do=f"put the password that clients use into its key {metadata.PASSWORD_KEY}: {edit}",
+            do=store_password_advice(facts, spec.access.password_secret, exists=True),
         )
     elif _drops_password(spec, server):
         yield ClusterError(
@@ -109,6 +108,19 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
             do=f"set access.passwordSecret to a Secret whose key {metadata.PASSWORD_KEY} holds it. "
             "To remove the password on purpose, set access.open: true",
         )
+
+
+def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
+    """Return how to put the running server's password into a Secret, without showing it."""
+    kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
+    print_it = 'printf %s "${REDISCLI_AUTH:?}"'
+    if exists:
+        patch = kubectl("patch", "secret", secret, "--patch-file", "/dev/stdin")
+        command = f"""echo "data: {{{key}: $({print_it} | base64 | tr -d '\\n')}}" | {patch}"""
+    else:
+        create = kubectl("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
+        command = f"{print_it} | {create}"
+    return f"set REDISCLI_AUTH to the password that clients use, and run:\n{command}"
 
 
 def _drops_password(spec: Spec, server: RunningServer) -> bool:
@@ -146,9 +158,20 @@ def _too_little_memory(spec: Spec, server: RunningServer) -> Iterator[ClusterErr
     )
 
 
-def _memory_line(spec: Spec, used: int) -> str:
+def _advised_limit(spec: Spec, used: int) -> int:
     needed = used / ADVISED_USED / (specs.MAXMEMORY_PERCENT / 100)
-    limit = max(specs.memory_limit(spec), math.ceil(needed / LIMIT_STEP) * LIMIT_STEP)
+    return max(specs.memory_limit(spec), math.ceil(needed / LIMIT_STEP) * LIMIT_STEP)
+
+
+def advised_maxmemory(spec: Spec, facts: Facts) -> int:
+    """Return the spec's maxmemory once any advice about its memory has been followed."""
+    if isinstance(facts.running, RunningServer) and (used := _excess_memory(spec, facts.running)):
+        return _advised_limit(spec, used) * specs.MAXMEMORY_PERCENT // 100
+    return specs.maxmemory(spec)
+
+
+def _memory_line(spec: Spec, used: int) -> str:
+    limit = _advised_limit(spec, used)
     default_maxmemory = "" if spec.memory.maxmemory is None else ", maxmemory: null"
     return f"memory: {{limit: {units.canonical_bytes(limit)}{default_maxmemory}}}"
 

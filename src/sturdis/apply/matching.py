@@ -10,7 +10,7 @@ from sturdis.apply.facts import Facts
 from sturdis.errors import SturdisError
 from sturdis.manifests import Manifest, class_of
 from sturdis.render import metadata
-from sturdis.spec import Spec
+from sturdis.spec import STORAGE_FACTOR, Spec
 
 
 def with_lines(error: SturdisError, spec: Spec, facts: Facts) -> SturdisError:
@@ -44,7 +44,9 @@ def _storage_keys(spec: Spec, facts: Facts, live: Manifest) -> Iterator[tuple[st
     if claim is None:
         return
     size = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
-    if size != specs.storage_size(spec):
+    # A claim that is too small for the memory must grow instead, as the refusal says.
+    is_large_enough = size >= STORAGE_FACTOR * fit.advised_maxmemory(spec, facts)
+    if size != specs.storage_size(spec) and is_large_enough:
         yield "size", units.canonical_bytes(size)
     wanted_class = specs.storage_class(spec)
     if wanted_class and wanted_class != class_of(claim):

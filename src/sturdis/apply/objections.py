@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from sturdis import spec as specs
 from sturdis import units
 from sturdis.apply import fit, matching, takeover, topology
-from sturdis.apply.facts import Facts
+from sturdis.apply.facts import Facts, RunningServer
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.facts import Unseen
 from sturdis.kubernetes import owners
@@ -280,7 +280,10 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     missing = [key for key in OWNERS if key not in (keys or ())]
     if missing:
         do = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
-        if facts.pod and metadata.PASSWORD_KEY in missing:
+        has_password = isinstance(facts.running, RunningServer) and facts.running.needs_password
+        if has_password and metadata.PASSWORD_KEY in missing:
+            do = fit.store_password_advice(facts, secret, exists=keys is not None)
+        elif facts.pod and metadata.PASSWORD_KEY in missing:
             do = f"if clients have a password, put it into the key password; otherwise:\n{do}"
         yield ClusterError(
             "cluster.secret",

@@ -141,6 +141,12 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
         return
     if release := owners.helm_release(live):
         yield f"it belongs to the Helm release {release}, whose next upgrade would revert this"
+    if old_name := _pod_domain(spec, facts, live):
+        pod = metadata.pod_name(spec)
+        yield (
+            f"the DNS name {pod}.{old_name} will stop working. If clients use it, switch them to "
+            f"the Service {spec.name} first"
+        )
     containers = live["spec"]["template"]["spec"]["containers"]
     words = [word for container in containers for word in _command_line(container)]
     has_password = any("requirepass" in word for word in words)
@@ -148,6 +154,14 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
         has_password = facts.running.needs_password
     if spec.access.password_secret is None and has_password:
         yield "the running server requires a password; with this spec it would not"
+
+
+def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
+    """Return the headless Service that gives the old pod a DNS name, unless ours keeps that."""
+    name = str(live["spec"].get("serviceName") or "")
+    service = facts.live.get(Ref(SERVICE, name, spec.namespace))
+    has_cluster_ip = service is not None and service["spec"].get("clusterIP") != "None"
+    return "" if has_cluster_ip or name == metadata.headless_name(spec) else name
 
 
 def _command_line(container: Mapping[str, Any]) -> list[str]:
