@@ -147,8 +147,10 @@ def allowed(link: Link, what: str) -> Iterator[None]:
             str(error),
             why="a reply counts against maxmemory, so it could evict jobs or make writes fail; "
             "the server or its provider may also limit the size of replies",
-            do="raise maxmemory, and maxmemory-clients if it is set. Or, if completed jobs need "
-            f"not be saved: `{sturdis()} queues clean --no-export` with the same target",
+            do="raise maxmemory until the free memory is three times the size of that key, which "
+            "MEMORY USAGE shows. Raise maxmemory-clients too, if it is set.\n"
+            "If the server has completed jobs that need not be saved, this frees memory: "
+            f"`{sturdis()} queues clean --no-export` with the same target",
         ) from error
     except RefusedError as error:
         why = str(error)

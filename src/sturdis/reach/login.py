@@ -73,7 +73,7 @@ def _ask(address: Address) -> Identity:
             return Identity(address, "sentinel")
         says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
         is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
-        eviction_warning = _eviction_warning(link, info)
+        warnings = (_histogram_warning(link, info), _eviction_warning(link, info))
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
     if provider := providers.of(address, info):
         address = replace(address, provider=provider.key)
@@ -84,8 +84,17 @@ def _ask(address: Address) -> Identity:
         master,
         info.get("run_id", ""),
         replies.key_count(info),
-        eviction_warning,
+        "\n".join(filter(None, warnings)),
     )
+
+
+def _histogram_warning(link: Link, info: Mapping[str, str]) -> str:
+    if not eviction.may_lack_histogram_room(info):
+        return ""
+    latencystats = client.info(link, "latencystats")
+    if isinstance(latencystats, Unseen):
+        return ""
+    return eviction.histogram_warning(info, latencystats)
 
 
 def _eviction_warning(link: Link, info: Mapping[str, str]) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.output import Output, can_ask
 
 
 class Cost(NamedTuple):
@@ -65,9 +65,12 @@ def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None]
 BULK_READS = frozenset((
     "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
     "queues export", "queues find", "queues memory", "queues promote", "queues remove",
-    "queues repair", "queues retry", "restore", "watch",
+    "queues repair", "queues retry", "restore", "verify", "watch",
 ))  # fmt: skip
-"""The commands that may read many jobs."""
+"""The commands that may read many keys."""
+
+CANCEL_SECONDS = 5
+"""How long a command in a terminal waits after the warning, so that the user can cancel it."""
 
 
 def eviction_warner(output: Output, verb: Sequence[str]) -> Callable[[str], None] | None:
@@ -82,5 +85,10 @@ def eviction_warner(output: Output, verb: Sequence[str]) -> Callable[[str], None
         if not is_printed:
             is_printed = True
             output.warning(warning)
+            if can_ask():
+                from sturdis.local import clock
+
+                output.aside(f"Continuing in {CANCEL_SECONDS} seconds.")
+                clock.sleep(CANCEL_SECONDS)
 
     return warn
