@@ -24,7 +24,7 @@ def sh(shell_name, tmp_path):
     shells.add_tools(shell, shells.TOOLS_OF_SEVERAL)
     spec = objects.closed(Spec(topology="sentinel"))
     text = pod_scripts.start_script(spec, ScriptPaths(str(tmp_path / "data")))
-    functions = text[: text.index("# A signal that comes meanwhile")]
+    functions = text[: text.rindex("# A signal that comes meanwhile")]
 
     def run(*commands):
         script = tmp_path / "script.sh"

@@ -195,9 +195,9 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
     container = takeover.server_container(facts.pod["spec"]) or {}
     folder, first = server.files[0].path, unwritable[0]
     if server.user == 0:
-        change = ("chown", "-R", f"{USER}:{USER}", folder)
+        change = ["chown", "-R", f"{USER}:{USER}", folder]
     else:  # only root can give files away
-        change = ("chmod", "-R", "a+rwX", *_topmost(unwritable))
+        change = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
     inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
     yield takeover.refused(
         spec,

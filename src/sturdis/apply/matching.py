@@ -1,6 +1,5 @@
 """The lines that make a spec match the deployment that it is to take over."""
 
-import json
 from collections.abc import Iterator
 
 from sturdis import spec as specs
@@ -31,7 +30,7 @@ def _lines(spec: Spec, facts: Facts) -> Iterator[str]:
     if storage := dict(_storage_keys(spec, facts, live)):
         yield f"storage: {{{', '.join(f'{key}: {value}' for key, value in storage.items())}}}"
     if any(takeover.server_objections(spec, facts)):
-        yield f"engine: {{image: {json.dumps(takeover.serving_image(facts.pod))}}}"
+        yield f'engine: {{image: "{takeover.serving_image(facts.pod)}"}}'
     yield from fit.matching_lines(spec, facts)
 
 

@@ -155,7 +155,7 @@ def _loss_lines(plan: "Plan") -> Iterator[str]:
         yield _more(f"Queues and other key prefixes: {units.listed(prefixes, SHOWN)}")
         yield _more(f"They were in database {part.lowest} {highest}.")
     if losses.unplaced:
-        yield _more("To keep them, pass the number from that range: --assume-database NUMBER")
+        yield _more("To keep them, pass the number from that range: --assume-database N")
         yield _more("Applications use database 0 unless their Redis URL or options select another.")
     if len(losses.unplaced) > 1:
         yield _more(
@@ -348,7 +348,7 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
 @click.option(
     "--assume-database",
     type=click.IntRange(min=0),
-    metavar="NUMBER",
+    metavar="N",
     help="Put keys into this database if the damaged files no longer show where they were "
     "(default: leave them out).",
 )

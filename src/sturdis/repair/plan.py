@@ -417,8 +417,8 @@ def losses(
     names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
     if draft.snapshot is None or salvaged is None:
         return Losses(lost)
-    base = draft.parts.files.base
-    text = draft.parts.texts[base.name] if base else b""
+    base_file = draft.parts.files.base
+    text = draft.parts.texts[base_file.name] if base_file else b""
     unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
     return Losses(lost, draft.snapshot.missing, names, salvaged.possible_fields, unplaced)
 

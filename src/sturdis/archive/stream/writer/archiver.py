@@ -61,6 +61,9 @@ LASTING = (
 )
 """Codes of errors that a retry does not fix."""
 
+_NO_ROOM = ("archive.no_room",)
+"""Stands for a backlog that does not fit, among the things that are reported only once."""
+
 
 class Archiver:
     """Keeps one archive up to date until it is stopped.
@@ -132,7 +135,6 @@ class Archiver:
         """Whether the scheduled test restores cannot run, or are overdue."""
         self._reported: set[tuple[str, ...]] = set()
         self._failures = 0
-        self._has_reported_no_room = False
         self._failing_since: float | None = None
 
     @property
@@ -262,8 +264,8 @@ class Archiver:
 
     def _report_no_room(self, error: SturdisError) -> None:
         """Report the fix once, even if the restart that preceded it was already reported."""
-        if not self._has_reported_no_room:
-            self._has_reported_no_room = True
+        if _NO_ROOM not in self._reported:
+            self._reported.add(_NO_ROOM)
             self._failures = TOLD_FAILURE - 1
         self.trouble(error.what, f"{error.why}. To resume the backup, {error.do}")
 
@@ -286,7 +288,7 @@ class Archiver:
         if self._failures >= TOLD_FAILURE and self._failing_since is not None:
             self.tell(Recovered(time.monotonic() - self._failing_since))
         self._failures, self._failing_since = 0, None
-        self._has_reported_no_room = False
+        self._reported.discard(_NO_ROOM)
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
         """Report each loss of jobs or keys once."""
