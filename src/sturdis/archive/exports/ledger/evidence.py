@@ -69,8 +69,8 @@ def _gap(account: Account, link: Link, queue: Queue, now: Progress) -> str:
         return "trimmed" if now.last_event else "reset"
     if order(now.first_event) > order(account.cursor):
         return "reset" if now.is_untrimmed else "trimmed"
-    is_behind = order(now.last_event) < order(account.cursor)
-    is_rollback = is_behind or events.extent(link, queue).break_after(account.cursor) == "rollback"
+    # `now` may end before the cursor only because it is old, so the stream is read again.
+    is_rollback = events.extent(link, queue).break_after(account.cursor) == "rollback"
     return "rollback" if is_rollback else "trimmed"
 
 
