@@ -80,11 +80,10 @@ def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
 def test_reports_unreadable_files(cluster, tmp_path):
     with deployments.deployed(cluster, tmp_path) as found:
         redis(found, "set", "key", "value")
-        scale(found, 0)
         for path in (volume(found) / "appendonlydir", *(volume(found) / "appendonlydir").iterdir()):
             os.chown(path, 0, 0)
             path.chmod(0o700)
-        found.kubectl("scale", "statefulset", "redis", "--replicas=1")
+        os.kill(server(found), signal.SIGKILL)  # a new pod would get the files back through fsGroup
         waits(found, "CrashLoopBackOff")
         told = doctor(found).find("pod.crash")
         assert "ermission denied" in told["seen"] or "cannot be" in told["seen"], told
