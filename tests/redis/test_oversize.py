@@ -24,6 +24,8 @@ LIMITS = {
     "maxmemory-clients": "2mb",
     "client-output-buffer-limit": "normal 2mb 0 0",
 }
+HARD_LIMIT = ("CONFIG", "SET", "client-output-buffer-limit", "normal 2mb 0 0")
+"""Unlike maxmemory-clients, it applies however fast the client reads."""
 
 
 def completed(queue, job, result):
@@ -69,13 +71,17 @@ def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
         completions, unread = follow_both(link)
     assert [event.job for event in completions[REPORTS]] == [b"%d" % job for job in range(150)]
     assert (len(completions[MAILS]), unread) == (1, {})
-    # The default user sees the limit. The other one finds it out.
-    assert closed_connections(server) == (0 if user == "default" else 1)
+    if user == "default":  # it sees the limit
+        assert closed_connections(server) == 0
+    elif setting == "maxmemory-clients":  # a reply that is sent at once is not counted
+        assert closed_connections(server) <= 1
+    else:
+        assert closed_connections(server) == 1
 
 
 def test_an_event_above_a_hidden_limit_is_cut(server):
     server.call_all([completed(MAILS, 1, "x" * 5_000_000), completed(MAILS, 2, "sent")])
-    server.call("CONFIG", "SET", "maxmemory-clients", "2mb")
+    server.call(*HARD_LIMIT)
     with linked(server.port) as link:
         completions, _unread = follow_both(link)
     assert [event.is_cut for event in completions[MAILS]] == [True, False]
@@ -84,7 +90,7 @@ def test_an_event_above_a_hidden_limit_is_cut(server):
 def test_only_the_job_above_a_hidden_limit_is_left_out(server):
     server.call_all([("SELECT", 2), *waiting("mails", 3)])
     server.call_all([("SELECT", 2), ("HSET", MAILS.key("2"), "data", "x" * 5_000_000)])
-    server.call_all([("DEL", MAILS.key("3")), ("CONFIG", "SET", "maxmemory-clients", "2mb")])
+    server.call_all([("DEL", MAILS.key("3")), HARD_LIMIT])
     skipped = []
     with linked(server.port) as link, queues.selected(link, 2):
         batches = reader.skipping_large(
@@ -141,7 +147,7 @@ def test_a_read_does_not_continue_on_another_server(server, tmp_path):
 
 def test_a_single_reply_above_the_limit_is_reported_as_such(server):
     server.call("HSET", MAILS.key("2"), "data", "x" * 5_000_000)
-    server.call("CONFIG", "SET", "maxmemory-clients", "2mb")
+    server.call(*HARD_LIMIT)
     with linked(server.port) as link:
         with pytest.raises(NoRoomError, match="bull:mails:2"):
             ask(link, [("HGETALL", MAILS.key("2"))])

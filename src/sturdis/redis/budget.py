@@ -60,9 +60,6 @@ SMALLEST_RETRY = 64 << 10
 
 CLIENT_LIMITS = ("maxmemory-clients", "client-output-buffer-limit")
 
-CLIENT_LIMITS_FROM = 2 << 20
-"""With less used memory, no reply reaches a usual limit. An empty server uses 1 MB."""
-
 _ID_RANGES = ("LRANGE", "ZRANGE", "ZREVRANGE")
 _STREAM_RANGES = ("XRANGE", "XREVRANGE", "XREAD")
 _SCANS = ("HSCAN", "SSCAN", "ZSCAN")
@@ -87,7 +84,7 @@ class Budget:
     has_no_touch: bool | None = None
     """Whether CLIENT NO-TOUCH is on; None until it is needed."""
     client_limit: float | None = None
-    """The size of a reply at which the server's settings close a connection; None until read."""
+    """The reply size at which the server's settings close a connection; None until needed."""
     largest_batch: float = math.inf
     """Half the size of the last batch that the server rejected."""
     largest_entry: float = math.inf
@@ -120,15 +117,13 @@ def room(link: Connection) -> Room:
 
 
 def _refresh(link: Connection, budget: Budget) -> None:
-    """Read the server's memory, and what else matters from now on."""
+    """Read the server's memory, and turn on CLIENT NO-TOUCH if its policy calls for that."""
     info = budget.memory = _info(link)
     budget.read_at = time.monotonic()
-    # Each refused command shows in the server's error counts, so these are sent only if needed.
+    # Each refused command shows in the server's error counts, so it is sent only if needed.
     needs_no_touch = eviction.depends_on_reads(info) and eviction.may_have_no_touch(info)
     if budget.has_no_touch is None and needs_no_touch:
         budget.has_no_touch = link.call_all([eviction.NO_TOUCH])[0] == b"OK"
-    if budget.client_limit is None and infos.number(info, "used_memory") > CLIENT_LIMITS_FROM:
-        budget.client_limit = _client_limit(link, infos.number(info, "maxmemory"))
 
 
 def _client_limit(link: Connection, maxmemory: int) -> float:
@@ -235,6 +230,8 @@ def sizes(link: Connection, commands: Sequence[Command]) -> list[float]:
             bounds[index] = _bound(link, commands[index], measures)
         else:
             bounds[index] = _allowance(link, commands[index])
+    if budget.client_limit is None and sum(bounds) >= LARGE_BYTES:
+        budget.client_limit = _client_limit(link, infos.number(budget.memory, "maxmemory"))
     return bounds
 
 

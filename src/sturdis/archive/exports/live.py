@@ -159,19 +159,24 @@ def progress(link: Link, queue: Queue) -> Progress:
 
 def run_ids(masters: Masters) -> tuple[str, ...]:
     """Return the `run_id` of each master that reports one."""
-    return tuple(fields["run_id"] for fields in infos(masters, "server") if "run_id" in fields)
+    return _run_ids(infos(masters, "server"))
+
+
+def _run_ids(infos_of_masters: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
+    return tuple(fields["run_id"] for fields in infos_of_masters if "run_id" in fields)
 
 
 def counters(masters: Masters) -> Counters:
     """Read the INFO counters that reveal a restart, a flush, an eviction or a clean."""
-    stats, commands = infos(masters, "stats"), infos(masters, "commandstats")
+    stats = infos(masters)  # the default sections include the run ID
+    commands = infos(masters, "commandstats")
     evictions = flushes = removals = None
     if all("evicted_keys" in fields for fields in stats):
         evictions = sum(number(fields, "evicted_keys") for fields in stats)
     if all(commands):
         flushes = sum(calls(fields, "flushall", "flushdb") for fields in commands)
         removals = sum(calls(fields, "lrem", "lset") for fields in commands)
-    return Counters(run_ids(masters), flushes, evictions, removals)
+    return Counters(_run_ids(stats), flushes, evictions, removals)
 
 
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:
@@ -182,9 +187,9 @@ def may_evict_jobs(fields: Mapping[str, str]) -> bool:
     return not fields.get("maxmemory_policy", "").startswith("volatile")
 
 
-def infos(masters: Masters, section: str) -> list[Mapping[str, str]]:
+def infos(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
     """Return a section of INFO of each master; it is empty where it is refused."""
-    answers = (info(link, section) for link in masters.links.values())
+    answers = (info(link, *sections) for link in masters.links.values())
     return [{} if isinstance(fields, Unseen) else fields for fields in answers]
 
 
