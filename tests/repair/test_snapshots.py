@@ -75,6 +75,15 @@ def test_user_can_specify_the_database():
     assert kept(damaged(others="bull:mails"), {}, stated=5)[5, "B"] > 20
 
 
+def test_a_database_with_the_same_keys_does_not_complete_the_one_before():
+    names = [f"bull:orders:{n}" for n in range(20)]
+    first = keys(0, "of A", *names[:-1]) + b"\0" + string(names[-1]) + string("of A")
+    second = keys(2, "of A", *names[:-1]) + b"\0" + string(names[-1]) + string("of B")
+    first = first.replace(b"\xfb\x13", b"\xfb\x14")
+    text = b"REDIS0010" + first[:-15] + b"\xf9" * 60 + second[45:] + END
+    assert (0, "B") not in kept(text, {})
+
+
 def test_the_specified_database_does_not_merge_two_parts():
     first = keys(0, "of A", *(f"bull:mails:{n}" for n in range(20)))
     second = keys(3, "of B", *(f"bull:orders:{n}" for n in range(30)))

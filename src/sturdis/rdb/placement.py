@@ -1,8 +1,8 @@
 """Decides the database of keys whose SELECTDB opcode may have been lost.
 
 A key goes into a database only on evidence that it was there: the database is known to have keys
-with the same prefix, it has room for more keys, and none of its keys contradicts. Two databases may
-have queues of the same name, whose jobs must never be mixed.
+with the same prefix, it has room for more keys, and it has none of these already. Two databases
+may have queues of the same name, whose jobs must never be mixed.
 """
 
 from collections import defaultdict
@@ -80,7 +80,8 @@ def place(
     # The user's number settles one stretch. Later ones may be of another database.
     for stretch in unplaced:
         is_possible = stretch.may_be_in(evidence.stated)
-        if is_possible and (runs := known.additions(stretch, evidence.stated)) is not None:
+        runs = known.additions(stretch, evidence.stated, may_repeat=True) if is_possible else None
+        if runs is not None:
             known.add(runs)
             others = [other for other in unplaced if other is not stretch]
             similar, unplaced = _place_by_names(others, known)
@@ -130,16 +131,22 @@ class _KnownKeys:
         prefixes = {key_prefix(key) for key, _start, _end in self._keys(stretch.runs)}
         return [database for database, known in self._prefixes.items() if known & prefixes]
 
-    def additions(self, stretch: Stretch, database: int) -> list[Run] | None:
-        """Return the runs that a stretch adds to a database; None if it cannot belong there."""
+    def additions(
+        self, stretch: Stretch, database: int, *, may_repeat: bool = False
+    ) -> list[Run] | None:
+        """Return the runs that a stretch adds to a database; None if it cannot belong there.
+
+        A key that the database already has with the same value may have been written twice. Or it
+        is of a similar database, so it counts against this one unless `may_repeat` is set.
+        """
         contents = self._contents[database]
         repeated: set[int] = set()
         for key, start, end in self._keys(stretch.runs):
             if hash(key) not in contents:
                 continue
-            if contents[hash(key)] != hash(self._data[start:end]):
-                return None  # the database has this key with another value
-            repeated.add(start)  # a part of the file was written twice
+            if not may_repeat or contents[hash(key)] != hash(self._data[start:end]):
+                return None
+            repeated.add(start)
         total = len(contents) + stretch.keys - len(repeated)
         if 0 < self._announced.get(database, 0) < total:
             return None
