@@ -86,12 +86,13 @@ def test_server_loads_the_salvaged_rdb(server):
     base = bases.write(server)
     large = _large_values(base.data)
     assert {b"list:many", b"set:many", b"sorted:many", b"hash:many"} <= {name[1:] for name in large}
-    offsets = [5 * PAGE, *(span[len(span) // 2] for span in large.values())]
-    for offset in offsets:
+    # The large values are next to the starts of databases, and such a start costs its database.
+    least_kept = {span[len(span) // 2]: 0.7 for span in large.values()} | {5 * PAGE: 0.8}
+    for offset, share in least_kept.items():
         damaged = _overwritten(base.data, offset, PAGE, dice(4).randbytes)
         loaded = bases.load(server, b"".join(writer.write(damaged, salvage(damaged))))
         assert loaded.items() <= base.digests.items(), offset
-        assert len(loaded) > 0.8 * len(base.digests), offset
+        assert len(loaded) > share * len(base.digests), offset
 
 
 @pytest.mark.slow

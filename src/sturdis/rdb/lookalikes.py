@@ -39,7 +39,7 @@ class Lookalikes:
 
     def add(self, record: Record) -> None:
         """Add the record of a key."""
-        if self._open_series is not None and _may_be_field(self._data, record):
+        if self._open_series is not None and may_be_field(self._data, record):
             self._open_series.append(record.start)
         elif record.kind == layouts.REDIS_HASH_WITH_TTLS:
             self._open_series = array("q")
@@ -69,7 +69,7 @@ class Lookalikes:
         return doubtful
 
 
-def _may_be_field(data: Data, record: Record) -> bool:
+def may_be_field(data: Data, record: Record) -> bool:
     """Return whether fields of a hash could have been misread as this record."""
     if data[record.start] != record.kind:  # an expiry or an idle time is not a valid TTL
         return False

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from sturdis.rdb import checksum, damage, newer, records, values
+from sturdis.rdb import checksum, damage, lookalikes, newer, records, values
 from sturdis.rdb.records import Data, Reader, Record, RecordError, UnknownTypeError
 
 
@@ -71,17 +71,21 @@ def _require_no_records(reader: Reader, suspect: Record) -> None:
 
 def _holds_records(reader: Reader, record: Record) -> bool:
     """Return whether a damaged length has made a key or value swallow other records."""
-    if record.kind == records.REDIS_HASH_WITH_TTLS:  # each field without a TTL looks like a string
-        return False
-    starts = (
-        match.start() for match in _BEGINNING.finditer(reader.data, record.start + 1, record.end)
-    )
-    return any(
-        _records_follow(reader, start)
-        # the last field of a hash can look like a string, and has real records behind it
-        and reader.read(start).end < record.end
-        for start in starts
-    )
+    has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
+    for beginning in _BEGINNING.finditer(reader.data, record.start + 1, record.end):
+        start = beginning.start()
+        # In such a hash, each field without a TTL looks like a string.
+        if has_field_expiry and reader.data[start] == records.STRING:
+            continue
+        if not _records_follow(reader, start):
+            continue
+        inner = reader.read(start)
+        if has_field_expiry and lookalikes.may_be_field(reader.data, inner):
+            continue
+        # The last field of a hash can look like a string, and has real records after it.
+        if inner.end < record.end:
+            return True
+    return False
 
 
 def _read_valid(reader: Reader, at: int) -> Record:
