@@ -113,9 +113,14 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
 
 class CountingLink(Link):
     round_trips = 0
+    settings_reads = 0
 
     def call_all(self, commands):
-        self.round_trips += bool(commands) and commands[0][0] != "INFO"  # that depends on the time
+        if commands and commands[0][:2] == ("CONFIG", "GET"):
+            # The client limits are read once per connection, before its first large reply.
+            self.settings_reads += 1
+        elif commands and commands[0][0] != "INFO":  # that depends on the time
+            self.round_trips += 1
         return super().call_all(commands)
 
 
@@ -143,6 +148,7 @@ def test_more_queues_take_no_more_round_trips(server, app):
                 change for each in readings.values() for change in each.changes if change.fields
             ]
             assert len(read) == 6 * len(names)
+            assert link.settings_reads <= 1
             return link.round_trips
 
     def new_block(queue):
