@@ -71,36 +71,42 @@ def place(
     """
     if not stretches:
         return [], []
-    known = _KnownKeys(data, announced, evidence.written)
-    known.add(run for run in certain if any(part.may_be_in(run.database) for part in stretches))
-    placed, unplaced = _place_by_names(stretches, known)
+    known_keys = _KnownKeys(data, announced, evidence.written)
+    known_keys.add(
+        run for run in certain if any(part.may_be_in(run.database) for part in stretches)
+    )
+    placed, unplaced = _place_by_names(stretches, known_keys)
     if evidence.stated is None:
         return placed, unplaced
 
     # The user's number settles one stretch. Later ones may be of another database.
     for stretch in unplaced:
         is_possible = stretch.may_be_in(evidence.stated)
-        runs = known.additions(stretch, evidence.stated, may_repeat=True) if is_possible else None
+        runs = (
+            known_keys.additions(stretch, evidence.stated, may_repeat=True) if is_possible else None
+        )
         if runs is not None:
-            known.add(runs)
+            known_keys.add(runs)
             others = [other for other in unplaced if other is not stretch]
-            similar, unplaced = _place_by_names(others, known)
+            similar, unplaced = _place_by_names(others, known_keys)
             return [*placed, *runs, *similar], unplaced
     return placed, unplaced
 
 
 def _place_by_names(
-    stretches: Sequence[Stretch], known: "_KnownKeys"
+    stretches: Sequence[Stretch], known_keys: "_KnownKeys"
 ) -> tuple[list[Run], list[Stretch]]:
     """Place each stretch for which exactly one database fits. Return the others in file order."""
     placed: list[Run] = []
     unplaced: list[Stretch] = []
     # The longest goes first: a short one may be a stale page that repeats some of its keys.
     for stretch in sorted(stretches, key=lambda stretch: -stretch.keys):
-        candidates = filter(stretch.may_be_in, known.databases_with_similar_keys(stretch))
-        fitting = [runs for db in candidates if (runs := known.additions(stretch, db)) is not None]
+        candidates = filter(stretch.may_be_in, known_keys.databases_with_similar_keys(stretch))
+        fitting = [
+            runs for db in candidates if (runs := known_keys.additions(stretch, db)) is not None
+        ]
         if len(fitting) == 1:
-            known.add(fitting[0])
+            known_keys.add(fitting[0])
             placed += fitting[0]
         else:
             unplaced.append(stretch)

@@ -39,18 +39,20 @@ def first_page(link: Connection, command: Command) -> Page:
     """
     name, key, first, last = command[:4]
     wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
-    known = budget.of(link)
-    while known.script_commands:
+    link_budget = budget.of(link)
+    while link_budget.script_commands:
         room = budget.room(link)
         # The script holds a second copy of what it returns.
-        entry_bytes = int(min(LONGEST_REPLY, room.item / 2, known.largest_entry))
+        entry_bytes = int(min(LONGEST_REPLY, room.item / 2, link_budget.largest_entry))
         page_bytes = min(PAGE_BYTES, room.batch, entry_bytes)
         arguments = (1, key, name, first, last, wanted, page_bytes, entry_bytes)
-        (page,) = budget.send(link, [(known.script_commands[0], SCRIPT, *arguments)], reads=True)
+        (page,) = budget.send(
+            link, [(link_budget.script_commands[0], SCRIPT, *arguments)], reads=True
+        )
         if page is budget.NO_ROOM:
             if entry_bytes <= MIN_BYTES:
                 raise NoRoomError(command)
-            known.largest_entry = min(entry_bytes, MAX_BYTES) / 2
+            link_budget.largest_entry = min(entry_bytes, MAX_BYTES) / 2
             continue
         match page:
             case ((), 1):
@@ -59,7 +61,7 @@ def first_page(link: Connection, command: Command) -> Page:
                 return Page(entries, bool(has_more))
             case ErrorReply(text=error) if "WRONGTYPE" in error:
                 return Page((), has_more=False)
-        known.script_commands = known.script_commands[1:]
+        link_budget.script_commands = link_budget.script_commands[1:]
     single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
     (reply,) = ask(link, [single])
     if isinstance(reply, bytes):
