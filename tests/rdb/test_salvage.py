@@ -139,7 +139,12 @@ def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_
         found = records(damaged)
         assert not untrue(found, truth), (offset, size, content)
         assert len(found) > 0.85 * len(truth), (offset, size, content)
-    assert salvage(_overwritten(data, span[PAGE], SECTOR, bytes)).possible_fields > 500
+
+    # The server orders fields at random, which decides how many of them read as records.
+    # test_false_records.py checks that count on a fixed order.
+    losses = salvage(_overwritten(data, span[PAGE], SECTOR, bytes)).losses
+    reported = {offset for loss in losses for offset in range(loss.start, loss.end)}
+    assert reported.issuperset(span)
 
 
 @pytest.mark.slow

@@ -56,12 +56,18 @@ def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
         return True
     if first_binary(b"\n".join(elements)) is None:  # nearly always, and quick to tell
         return False
-    text = 0 if _JOB.issubset(elements) else _TEXT
+    is_job = _JOB.issubset(elements) or any(map(_holds_job_fields, elements))
+    text = 0 if is_job else _TEXT
     return any(
         (binary := first_binary(element)) is not None
         and (binary >= text or element.startswith(_JSON))
         for element in elements
     )
+
+
+def _holds_job_fields(element: bytes) -> bool:
+    """Return whether a damaged length has made an element swallow the fields of a job."""
+    return all(bytes([len(field)]) + field in element for field in _JOB)
 
 
 def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
@@ -76,7 +82,9 @@ def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
     if data[fault : fault + _ZEROED] == bytes(_ZEROED):
         return not data[record.end - 1 : fault].strip(b"\0")
     sector = fault - fault % SECTOR
-    has_key = error.key is not None or _ends_in_key(data, fault)
+    # The middle of another value can read as a type and a key, but that key is not text.
+    has_text_key = error.key is not None and first_binary(error.key) is None
+    has_key = has_text_key or _ends_in_key(data, fault)
     if record.end > sector and (not has_key or fault - sector < _PLAUSIBLE):
         return True  # the damage starts before the fault, so at its sector's start
     if record.key is None:

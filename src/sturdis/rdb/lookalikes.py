@@ -26,16 +26,19 @@ class Lookalikes:
 
     def __init__(self, data: Data) -> None:
         self._data = data
-        self._after_gaps: list[array[int]] = []
-        """For each gap, the offsets of the records between it and the next certain key."""
+        self._beside_gaps: list[array[int]] = []
+        """The offsets of each series of records between a gap and a certain key."""
         self._after_hashes: list[array[int]] = []
-        """The same for each hash with field expiry, whose number of fields may be damaged."""
+        """The same after each hash with field expiry, whose number of fields may be damaged."""
         self._open_series: array[int] | None = None
 
     def add_gap(self) -> None:
         """Record a gap, which may end inside a hash."""
+        # A hash that ends too early leaves fields behind. The first unreadable one starts a gap.
+        if self._after_hashes and self._open_series is self._after_hashes[-1]:
+            self._beside_gaps.append(self._after_hashes.pop())
         self._open_series = array("q")
-        self._after_gaps.append(self._open_series)
+        self._beside_gaps.append(self._open_series)
 
     def add(self, record: Record) -> None:
         """Add the record of a key."""
@@ -60,7 +63,7 @@ class Lookalikes:
         most_fields: int | None = surplus + database.most_hidden_keys
         if not (is_complete and database.announced) or surplus < -database.most_hidden_keys:
             most_fields = None
-        doubtful = {start for series in self._after_gaps for start in series[:most_fields]}
+        doubtful = {start for series in self._beside_gaps for start in series[:most_fields]}
 
         # If there are still too many keys, a hash may have ended too early without causing a gap.
         if database.announced and surplus > len(doubtful):

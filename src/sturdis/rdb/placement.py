@@ -39,7 +39,7 @@ class Evidence:
     """What is known about the databases from outside the RDB."""
 
     written: Mapping[int, Iterable[bytes]]
-    """The keys that later commands wrote, by database."""
+    """Keys that each database is known to have had, such as those that later commands wrote."""
     stated: int | None = None
     """The database that the user specified for the first keys without other evidence."""
 

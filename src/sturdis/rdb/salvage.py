@@ -1,9 +1,9 @@
 """Finds the intact records of a damaged RDB, by database, and the parts that are lost."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 
 from sturdis import servers
 from sturdis.rdb import checksum, databases, layouts, lookalikes, newer, placement, records
@@ -11,8 +11,8 @@ from sturdis.rdb.databases import Database, Run, keys
 from sturdis.rdb.duplicates import drop_duplicates
 from sturdis.rdb.lookalikes import Lookalikes
 from sturdis.rdb.placement import Evidence, Stretch
-from sturdis.rdb.records import Data, Record, UnknownTypeError
-from sturdis.rdb.scan import Gap, scan
+from sturdis.rdb.records import Data, Record, RecordError, UnknownTypeError
+from sturdis.rdb.scan import FIELDS_LIKE_KEYS, Gap, scan
 
 Span = tuple[int, int]
 """Where bytes of a file begin and end."""
@@ -56,6 +56,8 @@ class Salvage:
     """The doubtful keys that are left out, because nothing shows their database."""
     possible_fields: int = 0
     """The number of records that are left out because they may be fields of a damaged hash."""
+    lost_first_keys: Mapping[int, Sequence[bytes]] = field(default_factory=dict)
+    """For each database whose first records are lost, the names that were readable."""
 
     @property
     def kept(self) -> Counter[int]:
@@ -92,6 +94,7 @@ def salvage(data: Data) -> Salvage:
         or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
         doubtful=tuple(stretch for stretch in doubtful if stretch.runs),
         possible_fields=len(fields),
+        lost_first_keys=parts.lost_first_keys,
     )
     return placed(data, found, placement.NO_EVIDENCE)
 
@@ -99,6 +102,12 @@ def salvage(data: Data) -> Salvage:
 def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
     """Return a salvage in which the doubtful keys are kept or left out according to `evidence`."""
     certain = [run for run in found.runs if run.certain]
+    # The name of a lost key still shows which prefixes its database has.
+    written = dict(evidence.written)
+    for database, names in found.lost_first_keys.items():
+        written[database] = chain(written.get(database, ()), names)
+    evidence = replace(evidence, written=written)
+
     inferred, unplaced = placement.place(data, certain, found.doubtful, found.announced, evidence)
     runs = sorted((*certain, *inferred), key=lambda run: run.start)
     return replace(found, runs=tuple(runs), unplaced=tuple(unplaced))
@@ -155,6 +164,7 @@ class _Parts:
         self.head: list[Span] = []
         self.tail: list[Span] = []
         self.losses: list[Loss] = []
+        self.lost_first_keys: dict[int, Sequence[bytes]] = {}
         self.kinds: set[int] = set()
         self.unknown: list[UnknownTypeError] = []
         self._suspects: list[int] = []
@@ -169,6 +179,8 @@ class _Parts:
         database = self._databases[-1]
         if isinstance(item, Gap):
             self.losses.append(Loss(item.start, item.end, database.number, item.keys, item.why))
+            if database.announced and not database.keys:
+                self.lost_first_keys.setdefault(database.number, item.keys)
             database.add_gap(item.end - item.start)
             self._lookalikes[-1].add_gap()
             self.unknown += item.unknown
@@ -226,6 +238,8 @@ class _Parts:
             for database, candidates in zip(self._databases, self._lookalikes, strict=True):
                 is_complete = database is not self._databases[-1] or records.EOF in self.kinds
                 offsets |= candidates.offsets(database, is_complete=is_complete)
+        for suspect in self.rare_suspects():
+            offsets.update(_strings_after(self._data, suspect))
         return offsets
 
     def rare_suspects(self) -> set[int]:
@@ -242,6 +256,22 @@ class _Parts:
                 if database.announced
             }
         )
+
+
+def _strings_after(data: Data, damaged: int) -> Iterator[int]:
+    """Yield the offsets of the strings after a damaged record, which may have ended too early."""
+    reader = records.Reader(data)
+    at = reader.read(damaged).end
+    for _field in range(FIELDS_LIKE_KEYS):
+        try:
+            record = reader.read(at)
+        except RecordError:
+            return
+        # BullMQ's counters are strings too, but unlike a job's fields they have a prefix.
+        if data[at] != records.STRING or b":" in (record.key or b""):
+            return
+        yield at
+        at = record.end
 
 
 def _oldest_format(kinds: set[int]) -> servers.Format:

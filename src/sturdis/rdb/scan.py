@@ -185,7 +185,7 @@ _TORN_EXPIRY = b"\x01\x00\x00"
 _EXPIRY = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
 """The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
 
-_FIELDS_LIKE_KEYS = 2
+FIELDS_LIKE_KEYS = 2
 """How many trailing fields of a damaged hash can be mistaken for string records."""
 
 _IN_A_ROW = 5
@@ -213,7 +213,7 @@ def _doubtful(reader: Reader, start: int) -> list[Record]:
     if _may_be_torn(reader, start):
         doubtful.append(reader.read(start))
         start = doubtful[-1].end
-    for _field in range(_FIELDS_LIKE_KEYS):
+    for _field in range(FIELDS_LIKE_KEYS):
         if reader.data[start] == records.STRING:
             doubtful.append(reader.read(start))
             start = doubtful[-1].end
