@@ -170,3 +170,21 @@ def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(se
     assert not result["coverage"]["complete"]
     assert "no queue" not in headline
     assert "unknown" in headline
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_safe"),
+    [
+        (["MULTI", "GET key", "EXEC"], True),
+        (["WATCH key", "MULTI", "DISCARD"], True),
+        (["WATCH key", "UNWATCH"], True),
+        (["MULTI", "NONSENSE", "EXEC"], True),
+        (["WATCH key"], False),
+        (["MULTI", "GET key"], False),
+        (["MULTI", "SELECT 1", "EXEC"], False),
+    ],
+)
+def test_a_connection_is_reopened_only_if_it_loses_no_state(server, lines, is_safe):
+    with linked(server.port) as link:
+        link.call_all([tuple(line.split()) for line in lines])
+        assert link.reopen() == is_safe

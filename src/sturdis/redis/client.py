@@ -122,6 +122,7 @@ class Link(AbstractContextManager["Link"]):
         self.sent = 0  # commands, which some providers bill
         self._session: dict[str, Command] = {}
         """The last commands that changed the state of the connection, by name."""
+        self._is_db_known = True
         self._open()
 
     def _open(self) -> None:
@@ -150,13 +151,13 @@ class Link(AbstractContextManager["Link"]):
             raise
 
     def reopen(self) -> bool:
-        """Connect again, with the same database selected; False if a transaction was involved.
+        """Connect again, with the same database selected; False if a transaction prevents that.
 
         Raises:
             SturdisError: As on construction.
         """
         session = dict(self._session)
-        if "WATCH" in session or "MULTI" in session:
+        if "WATCH" in session or "MULTI" in session or not self._is_db_known:
             return False
         self.close()
         self._open()
@@ -222,9 +223,26 @@ class Link(AbstractContextManager["Link"]):
         with self._translated():
             replies = tuple(self._next_reply() for _ in commands)
         for command, reply in zip(commands, replies, strict=True):
-            if reply == b"OK" and (name := _session_name(command)):
-                self._session[name] = command
+            if reply == b"OK" or "MULTI" in self._session:
+                self._track_session(command, reply)
         return replies
+
+    def _track_session(self, command: Command, reply: Reply) -> None:
+        """Remember the commands whose effect ends with the connection."""
+        name = command[0].decode("latin-1") if isinstance(command[0], bytes) else str(command[0])
+        if name in ("EXEC", "DISCARD"):  # these end a transaction even if it fails
+            self._session.pop("MULTI", None)
+            self._session.pop("WATCH", None)
+        elif name == "SELECT" and reply == b"QUEUED":
+            self._is_db_known = False  # it depends on how the transaction ends
+        elif reply != b"OK":
+            return
+        elif name == "UNWATCH":
+            self._session.pop("WATCH", None)
+        elif name in ("SELECT", "WATCH", "MULTI"):
+            self._session[name] = command
+        elif command in (eviction.NO_TOUCH, eviction.TOUCH):
+            self._session["NO-TOUCH"] = command
 
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
         """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
@@ -369,14 +387,6 @@ class Link(AbstractContextManager["Link"]):
 
     def __exit__(self, *_error: object) -> None:
         self.close()
-
-
-def _session_name(command: Command) -> str:
-    """Return the name of a command whose effect ends with the connection; otherwise ""."""
-    name = command[0].decode("latin-1") if isinstance(command[0], bytes) else str(command[0])
-    if name in ("SELECT", "WATCH", "MULTI"):
-        return name
-    return "NO-TOUCH" if command in (eviction.NO_TOUCH, eviction.TOUCH) else ""
 
 
 def _connected(address: Address) -> socket.socket:
