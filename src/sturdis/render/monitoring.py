@@ -93,12 +93,11 @@ class Alert(Struct, frozen=True):
     summary: str
     description: str
 
-    def rule(self, runbooks: str | None = None, *, is_plain: bool = False) -> Manifest:
+    def rule(self, runbooks: str | None = None) -> Manifest:
         """Return the alert as a rule for Prometheus.
 
         Args:
             runbooks: URL of the runbook document; None names its path in the repository.
-            is_plain: Whether to leave that path out. Neither profile does.
         """
         link = {"runbook_url" if runbooks else "runbook": runbook(self.name, runbooks or RUNBOOKS)}
         return {
@@ -109,7 +108,7 @@ class Alert(Struct, frozen=True):
             "annotations": {
                 "summary": self.summary,
                 "description": self.description,
-                **(link if runbooks or not is_plain else {}),
+                **link,
             },
         }
 
