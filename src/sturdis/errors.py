@@ -69,6 +69,7 @@ CODES: Mapping[str, str] = {
     "target.files_elsewhere": "the server's files are remote or unreadable",
     "target.not_allowed": "the server refuses a required command",
     "target.no_room": "a reply exceeds the server's free memory or reply limit",
+    "target.nearly_full": "the server is so full that reading could make it evict jobs",
     "target.rewrite_failed": "the AOF rewrite failed",
     "target.in_use": "the restore target has keys or clients",
     "target.not_healed": "the server still refuses writes",

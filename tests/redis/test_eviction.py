@@ -76,15 +76,3 @@ def test_a_user_without_the_permission_is_told_which_it_needs(home):
         server.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-client")
         leave_free(server, 200_000)
         assert "+client|no-touch" in run(server, *READS[0], user="reader:secret@").stderr
-
-
-@pytest.mark.slow
-@pytest.mark.tier("embedded")
-def test_a_warning_precedes_latency_statistics_that_do_not_fit(home):
-    warning = "set latency-tracking to no"
-    with start_server(home / "data") as server:
-        server.call_all(waiting("mails", 5))
-        leave_free(server, 300_000)
-        assert warning in run(server, "doctor").stderr
-        leave_free(server, 300_000)  # the server has them now
-        assert warning not in run(server, "doctor").stderr

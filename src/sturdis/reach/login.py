@@ -8,9 +8,10 @@ from sturdis import providers, replies
 from sturdis.address import Address
 from sturdis.errors import AccessError, TargetError
 from sturdis.facts import Unseen
-from sturdis.redis import client, dragonfly, eviction, sentinels
+from sturdis.redis import client, dragonfly, eviction, histograms, sentinels
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply
+from sturdis.target import EvictionRisk
 
 
 class Identity(NamedTuple):
@@ -25,8 +26,7 @@ class Identity(NamedTuple):
     run_id: str = ""
     keys: int | None = None
     """The keys in all its databases; None: it does not say."""
-    eviction_warning: str = ""
-    """Why reading many keys could make the server evict jobs; empty if it could not."""
+    eviction_risk: EvictionRisk = EvictionRisk()
 
 
 def identify(address: Address) -> Identity:
@@ -73,7 +73,7 @@ def _ask(address: Address) -> Identity:
             return Identity(address, "sentinel")
         says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
         is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
-        warnings = (_histogram_warning(link, info), _eviction_warning(link, info))
+        eviction_risk = _eviction_risk(link, info)
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
     if provider := providers.of(address, info):
         address = replace(address, provider=provider.key)
@@ -84,20 +84,26 @@ def _ask(address: Address) -> Identity:
         master,
         info.get("run_id", ""),
         replies.key_count(info),
-        "\n".join(filter(None, warnings)),
+        eviction_risk,
     )
 
 
-def _histogram_warning(link: Link, info: Mapping[str, str]) -> str:
-    if not eviction.may_lack_histogram_room(info):
-        return ""
+def _eviction_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
+    risk = _histogram_risk(link, info)
+    warnings = (risk.warning, _eviction_order_warning(link, info))
+    return EvictionRisk("\n".join(filter(None, warnings)), risk.refusal)
+
+
+def _histogram_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
+    if not histograms.may_not_fit(info):
+        return EvictionRisk()
     latencystats = client.info(link, "latencystats")
     if isinstance(latencystats, Unseen):
-        return ""
-    return eviction.histogram_warning(info, latencystats)
+        return EvictionRisk()
+    return histograms.risk(info, latencystats)
 
 
-def _eviction_warning(link: Link, info: Mapping[str, str]) -> str:
+def _eviction_order_warning(link: Link, info: Mapping[str, str]) -> str:
     if not eviction.is_imminent(info):
         return ""
     if not eviction.may_have_no_touch(info):

@@ -94,11 +94,12 @@ def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: Purpo
         return free < FULL_BYTES or purpose == "change"
     if policy.startswith("volatile"):
         # Such a server evicts the locks of running jobs. It refuses writes once none is left.
-        return free < 0 and not _has_expiring_keys(memory)
+        return free < 0 and not has_expiring_keys(memory)
     return False
 
 
-def _has_expiring_keys(info: Mapping[str, str]) -> bool:
+def has_expiring_keys(info: Mapping[str, str]) -> bool:
+    """Return whether any database has a key with a TTL."""
     databases = (parts(text) for name, text in info.items() if name.startswith("db"))
     return any(number(database, "expires") for database in databases)
 

@@ -1,9 +1,9 @@
-"""Says what reading will cost: commands that a provider bills, or keys that a server evicts."""
+"""Says what a run will cost, where a provider bills each command."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from sturdis.cli.shared.output import Output, can_ask
+from sturdis.cli.shared.output import Output
 
 
 class Cost(NamedTuple):
@@ -60,35 +60,3 @@ def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None]
             output.aside(line)
 
     return announce
-
-
-BULK_READS = frozenset((
-    "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
-    "queues export", "queues find", "queues memory", "queues promote", "queues remove",
-    "queues repair", "queues retry", "restore", "verify", "watch",
-))  # fmt: skip
-"""The commands that may read many keys."""
-
-CANCEL_SECONDS = 5
-"""How long a command in a terminal waits after the warning, so that the user can cancel it."""
-
-
-def eviction_warner(output: Output, verb: Sequence[str]) -> Callable[[str], None] | None:
-    """Return a callback that prints one warning before a bulk read; None for other commands."""
-    words = " ".join(verb).split()
-    if not BULK_READS & {" ".join(words[:1]), " ".join(words[:2])}:
-        return None
-    is_printed = False
-
-    def warn(warning: str) -> None:
-        nonlocal is_printed
-        if not is_printed:
-            is_printed = True
-            output.warning(warning)
-            if can_ask():
-                from sturdis.local import clock
-
-                output.aside(f"Continuing in {CANCEL_SECONDS} seconds.")
-                clock.sleep(CANCEL_SECONDS)
-
-    return warn

@@ -265,6 +265,7 @@ class ReachOptions:
             UsageError: `usage.address`.
             AccessError: `access.unreadable`.
         """
+        from sturdis.cli.shared.eviction_guard import EvictionGuard
         from sturdis.local import dotenv
         from sturdis.target import TargetRequest
 
@@ -290,7 +291,7 @@ class ReachOptions:
             on_billed=cost.announcer(output, verb),
             dotenv=dotenv.find_with_server() if address is None else None,
             on_dotenv=functools.cache(output.aside),  # once
-            on_eviction_risk=cost.eviction_warner(output, verb),
+            on_eviction_risk=EvictionGuard(output, verb),
         )
         _announce_unused_url(output, request)
         return request

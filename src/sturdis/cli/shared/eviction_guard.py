@@ -1,0 +1,51 @@
+"""Stops a command, or warns, before its reads can make a nearly full server evict jobs."""
+
+import os
+from collections.abc import Sequence
+
+from sturdis.cli.shared.output import Output, can_ask
+from sturdis.local import clock
+from sturdis.target import ALLOW_EVICTION_VARIABLE, SWITCH, EvictionRisk
+
+BULK_READS = frozenset((
+    "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
+    "queues export", "queues find", "queues memory", "queues promote", "queues remove",
+    "queues repair", "queues retry", "restore", "verify", "watch",
+))  # fmt: skip
+"""The commands that may read many keys. Only these print the warning."""
+
+NEVER_STOPPED = frozenset(("cli", "connect", "copy"))
+"""The commands that read no queues. `cli` is also how the user raises maxmemory."""
+
+CANCEL_SECONDS = 5
+"""How long a command in a terminal waits after the warning, so that the user can cancel it."""
+
+
+class EvictionGuard:
+    """Acts on the risk that each login of one command finds."""
+
+    def __init__(self, output: Output, verb: Sequence[str]) -> None:
+        words = " ".join(verb).split()
+        names = {" ".join(words[:1]), " ".join(words[:2])}
+        is_allowed = SWITCH.get(os.environ.get(ALLOW_EVICTION_VARIABLE, "").lower(), False)
+        self._output = output
+        self._may_stop = not is_allowed and not names & NEVER_STOPPED
+        self._may_warn = bool(names & BULK_READS)
+
+    def __call__(self, risk: EvictionRisk) -> None:
+        """Stop the command, or print the warning once.
+
+        Raises:
+            TargetError: `target.nearly_full`.
+        """
+        if risk.refusal and self._may_stop:
+            raise risk.refusal
+        # A later login must not stop a restore halfway, or a backup that is running.
+        self._may_stop = False
+
+        if risk.warning and self._may_warn:
+            self._may_warn = False
+            self._output.warning(risk.warning)
+            if can_ask():
+                self._output.aside(f"Continuing in {CANCEL_SECONDS} seconds.")
+                clock.sleep(CANCEL_SECONDS)

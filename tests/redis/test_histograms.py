@@ -1,0 +1,110 @@
+"""The latency statistics of our commands never make a server evict its first key."""
+
+import json
+import os
+import random
+import re
+
+import pytest
+
+from tests import matrix
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, leave_free, start_server
+from tests.support.watching import waiting
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
+
+READS = (
+    "advise --seconds 1s",
+    "doctor",
+    "queues",
+    "queues check",
+    "queues export --output jobs.jsonl",
+    "queues memory",
+    "queues show mails",
+    "verify",
+    "watch --once",
+)
+WARNING = "latency statistics"
+SERVERS = [matrix.BY_NAME[name] for name in ("valkey-9.1", "redis-7.0", "redis-8.8")]
+
+
+def run(server, line, **variables):
+    target = f"redis://{LOOPBACK}:{server.port}"
+    return sturdis(*line.split(), "--target", target, env={**os.environ, **variables})
+
+
+def fill(server, policy, free):
+    server.call_all(waiting("mails", 200))
+    server.call("SET", "bull:mails:1:lock", "token", "EX", 600)
+    server.call("CONFIG", "SET", "maxmemory-policy", policy)
+    leave_free(server, free)
+
+
+def evicted(server):
+    return int(server.info("stats")["evicted_keys"])
+
+
+@pytest.fixture
+def server(home):
+    with start_server(home / "data") as started:
+        yield started
+
+
+@pytest.mark.parametrize(
+    "row", [pytest.param(row, id=str(row), marks=pytest.mark.tier(row.tier)) for row in SERVERS]
+)
+@pytest.mark.parametrize("lowest", [250_000, 650_000, 1_050_000])
+def test_no_command_causes_the_first_eviction(row, lowest, home):
+    draw = random.Random(f"{row} {lowest}")  # noqa: S311
+    free = draw.randrange(lowest, lowest + 400_000)
+    with start_server(home / "data", server=row.server) as server:
+        fill(server, draw.choice(("allkeys-lru", "allkeys-random", "volatile-lru")), free)
+        for line in draw.sample(READS, 4):
+            done = run(server, f"{line} --json")
+            assert not re.search('"code": "(usage|internal)', done.stdout), done.stdout
+            assert evicted(server) == 0, (line, free)
+
+
+@pytest.mark.parametrize(
+    "fix", [r"raise (maxmemory) to at least (\w+)", r"set (latency-\w+) to (no)"]
+)
+def test_each_suggested_setting_lets_the_command_run(server, fix):
+    fill(server, "allkeys-lru", 400_000)
+    error = json.loads(run(server, "archive run store --json").stdout)["error"]
+    assert error["code"] == "target.nearly_full"
+
+    setting, value = re.search(fix, error["do"]).groups()
+    url = f"redis://{LOOPBACK}:{server.port}"
+    assert sturdis("cli", url, "config", "set", setting, value).returncode == 0
+
+    assert run(server, "queues export --output jobs.jsonl").returncode == 0
+    assert "mails" in run(server, "doctor").stdout
+    assert evicted(server) == 0
+
+
+def test_the_user_can_accept_the_risk(server):
+    fill(server, "allkeys-lru", 800_000)
+    assert "nearly full" in run(server, "queues check", STURDIS_ALLOW_EVICTION="0").stderr
+    accepted = run(server, "queues check", STURDIS_ALLOW_EVICTION="1")
+    assert accepted.returncode == 0
+    assert WARNING in accepted.stderr
+
+
+def test_a_server_that_is_already_evicting_is_diagnosed_after_a_warning(server):
+    fill(server, "volatile-lru", -100_000)
+    assert evicted(server) == 1
+    server.call("CONFIG", "SET", "maxmemory", 0)
+    fill(server, "allkeys-lru", 800_000)
+    done = run(server, "doctor")
+    assert WARNING in done.stderr
+    assert "evict" in done.stdout
+
+
+def test_a_server_that_cannot_evict_is_diagnosed_after_a_warning(server):
+    fill(server, "noeviction", 300_000)
+    done = run(server, "doctor")
+    assert "set latency-tracking to no" in done.stderr
+    assert "mails" in done.stdout
+    leave_free(server, 300_000)  # the server has the histograms now
+    assert WARNING not in run(server, "doctor").stderr
