@@ -70,6 +70,17 @@ def _holds_job_fields(element: bytes) -> bool:
     return all(bytes([len(field)]) + field in element for field in _JOB)
 
 
+def may_end_in_stale_sector(record: Record, error: RecordError) -> bool:
+    """Return whether a record crosses into a sector where an unreadable record has a binary key.
+
+    Old data in that sector can complete the record. Reading then continues in the middle of
+    another value, which can pass for a type and a key, but not for text.
+    """
+    sector = error.start - error.start % SECTOR
+    has_binary_key = error.key is not None and first_binary(error.key) is not None
+    return has_binary_key and record.start <= sector < record.end
+
+
 def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
     """Return whether damage that was found may begin in an earlier record.
 
@@ -82,9 +93,7 @@ def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
     if data[fault : fault + _ZEROED] == bytes(_ZEROED):
         return not data[record.end - 1 : fault].strip(b"\0")
     sector = fault - fault % SECTOR
-    # The middle of another value can read as a type and a key, but that key is not text.
-    has_text_key = error.key is not None and first_binary(error.key) is None
-    has_key = has_text_key or _ends_in_key(data, fault)
+    has_key = error.key is not None or _ends_in_key(data, fault)
     if record.end > sector and (not has_key or fault - sector < _PLAUSIBLE):
         return True  # the damage starts before the fault, so at its sector's start
     if record.key is None:

@@ -127,7 +127,11 @@ def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
         return Gap(error.start, error.end, _readable([error.key]), error.why)
     if _is_proven_end(reader.data, error.start):  # no record before it can be damaged
         return Gap(error.start, _resume(reader, error.start + 1), (), error.why)
-    suspects = (index for index, record in enumerate(recent) if record.suspect)
+    suspects = (
+        index
+        for index, record in enumerate(recent)
+        if record.suspect or damage.may_end_in_stale_sector(record, error)
+    )
     intact = next(suspects, len(recent))
     while intact and damage.may_reach_into(reader.data, recent[intact - 1], error):
         intact -= 1
