@@ -117,6 +117,9 @@ def test_close_ends_connections_and_cleans_up(api, server):
         link = Link(at(forward), reply_seconds=SECONDS)
         idle = socket.socket(socket.AF_UNIX)
         idle.connect(forward.path)
+        # Wait until it is forwarded: the kernel resets a connection that was never accepted.
+        idle.sendall(b"PING\r\n")
+        assert idle.recv(len(b"+PONG\r\n"), socket.MSG_WAITALL) == b"+PONG\r\n"
         assert link.call("PING") == b"PONG"
     assert idle.recv(1) == b""
     idle.close()
