@@ -6,7 +6,7 @@ import pytest
 
 from sturdis.address import Address
 from sturdis.facts import KeySample, Unseen
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link
 from sturdis.redis.search import search_queues
 from sturdis.verify.redis_target import RedisTarget
@@ -72,7 +72,7 @@ def test_a_queue_with_many_jobs_is_found_without_a_search(server):
 def test_same_name_in_two_databases_is_two_queues(server):
     with link(server) as connection:
         for db, jobs in ((0, "1"), (2, "1 2 3")):
-            with queues.selected(connection, db):
+            with keyspace.selected(connection, db):
                 connection.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
                 connection.call("RPUSH", "bull:mails:wait", *jobs.split())
         facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()

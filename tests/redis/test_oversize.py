@@ -9,7 +9,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.jobs import reader
 from sturdis.jobs.follow import Follower
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, NoRoomError, ask, packed
 from sturdis.redis.masters import Masters
 from tests.support.running import sturdis
@@ -92,7 +92,7 @@ def test_only_the_job_above_a_hidden_limit_is_left_out(server):
     server.call_all([("SELECT", 2), ("HSET", MAILS.key("2"), "data", "x" * 5_000_000)])
     server.call_all([("DEL", MAILS.key("3")), HARD_LIMIT])
     skipped = []
-    with linked(server.port) as link, queues.selected(link, 2):
+    with linked(server.port) as link, keyspace.selected(link, 2):
         batches = reader.skipping_large(
             lambda ids: reader.read_jobs(link, MAILS, ids), [b"1", b"2", b"3"], skipped.append
         )

@@ -12,7 +12,7 @@ from sturdis.bullmq import queues
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.errors import TargetError
-from sturdis.redis import queues as queue_reader
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask, ask_each
 from sturdis.redis.search import search_queues
 from sturdis.replies import count, parse, text, texts
@@ -86,7 +86,7 @@ def _by_database(
 def _sizes(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
     sizes = {}
     for db, in_db in _by_database(snapshots):
-        with queue_reader.selected(link, db):
+        with keyspace.selected(link, db):
             commands = (
                 (("GET", snapshot.queue.key("id")), *snapshot.queue.counting())
                 for snapshot in in_db
@@ -101,7 +101,7 @@ def _sizes(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueS
 def _data_bytes(link: Link, snapshots: Sequence[QueueSnapshot]) -> int:
     sizes: list[int] = []
     for db, in_db in _by_database(snapshots[:MEASURED]):
-        with queue_reader.selected(link, db):
+        with keyspace.selected(link, db):
             commands = (
                 [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
                 for snapshot in in_db

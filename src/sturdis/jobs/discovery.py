@@ -7,7 +7,7 @@ from sturdis.bullmq.coverage import WHOLE, Coverage
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import UsageError
 from sturdis.invocation import sturdis
-from sturdis.redis import queues, search
+from sturdis.redis import keyspace, queues, search
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
 from sturdis.replies import ErrorReply
@@ -27,7 +27,7 @@ def find(
     snapshots: list[QueueSnapshot] = []
     if names:
         for queue in dict.fromkeys(names):
-            with queues.selected(link := masters.link_of(queue), queue.db):
+            with keyspace.selected(link := masters.link_of(queue), queue.db):
                 snapshots.append(existing(link, queue))
         return snapshots, WHOLE
     searched = search.search_names(
@@ -36,7 +36,7 @@ def find(
     )  # fmt: skip
     for db, possible in searched.databases.items():
         for _name, link, local_names in masters.with_queues(possible.names):
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 snapshots += _read_queues(link, local_names, possible.guessed)
     return snapshots, search.updated(searched.coverage, masters)
 
@@ -58,7 +58,7 @@ def find_again(
         for _name, link, local_names in masters.with_queues(
             queue for queue in names if queue not in skipped
         ):
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 snapshots += _read_queues(link, local_names, possible.guessed.difference(known))
     return snapshots, search.updated(searched.coverage, masters)
 

@@ -19,7 +19,7 @@ from sturdis.bullmq.events import Event, just_before, parse, parse_published
 from sturdis.bullmq.queues import Queue
 from sturdis.errors import TargetError
 from sturdis.local import clock
-from sturdis.redis import budget, events, queues
+from sturdis.redis import budget, events, keyspace
 from sturdis.redis.client import Link, NoRoomError, RefusedError, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import Command, ErrorReply, Reply, array, count
@@ -125,7 +125,7 @@ class Follower(AbstractContextManager["Follower"]):
         batches, self.unread = [], {}
         self._by_slot |= masters.is_cluster
         for link, db, cursors in masters.by_location(self.cursors):
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 batches += self._read_streams(link, [*cursors])
         self._renew_subscriptions(masters)
         published = self._read_published()

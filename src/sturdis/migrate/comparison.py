@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from sturdis.migrate import copying
 from sturdis.migrate.copying import Dialect
-from sturdis.redis import queues as redis_queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask, steps
 from sturdis.replies import Command, text
 from sturdis.units import printable
@@ -32,8 +32,8 @@ def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[
     """
     differing: list[Key] = []
     compared = 0
-    for db in redis_queues.databases(leader):
-        with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
+    for db in keyspace.databases(leader):
+        with keyspace.selected(leader, db), keyspace.selected(follower, db):
             for keys in steps(leader, at_once=copying.AT_ONCE):
                 differing += [(db, key) for key in _differing(leader, follower, keys)]
                 compared += len(keys)
@@ -47,7 +47,7 @@ def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float
     for db, key in keys:
         if time.monotonic() > deadline:
             break
-        with redis_queues.selected(leader, db), redis_queues.selected(follower, db):
+        with keyspace.selected(leader, db), keyspace.selected(follower, db):
             # A key that expires between the two reads is gone from both the second time.
             if _differing(leader, follower, [key]) and _differing(leader, follower, [key]):
                 name = printable(key.decode(errors="replace"))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from sturdis import replies
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import SPARE_IDS, Queue, QueueSnapshot
-from sturdis.redis import queues as redis_queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, RefusedError, ask, ask_each, info
 from sturdis.redis.search import search_queues
 from sturdis.replies import Command, ErrorReply, Reply, count, texts
@@ -87,7 +87,7 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
     Both servers are queried concurrently.
     """
     for question in asked:
-        with redis_queues.selected(one, question.db), redis_queues.selected(other, question.db):
+        with keyspace.selected(one, question.db), keyspace.selected(other, question.db):
             one.send(question.command)
             other.send(question.command)
             answers = one.receive(), other.receive()
@@ -164,7 +164,7 @@ def added(link: Link, queues: Sequence[Queue]) -> int:
     """Return the sum of the queues' job id counters, which is the number of jobs ever added."""
     total = 0
     for db, batch in _grouped(queues):
-        with redis_queues.selected(link, db):
+        with keyspace.selected(link, db):
             (counters,) = ask(link, [("MGET", *(queue.key("id") for queue in batch))])
             total += sum(map(count, counters if isinstance(counters, tuple) else ()))
     return total
@@ -173,7 +173,7 @@ def added(link: Link, queues: Sequence[Queue]) -> int:
 def raise_ids(link: Link, queues: Sequence[Queue]) -> None:
     """Raise the counters of job ids, so that the next ones differ from the other server's."""
     for db, batch in _grouped(queues):
-        with redis_queues.selected(link, db):
+        with keyspace.selected(link, db):
             keys = [queue.key("id") for queue in batch]
             ask(link, [("EVAL", RAISE, len(keys), *keys, SPARE_IDS)])
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from sturdis import servers
 from sturdis.errors import MigrateError
 from sturdis.facts import Unseen
-from sturdis.redis import queues as redis_queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask, info, steps
 from sturdis.replies import Command, Reply, array, count, text
 from sturdis.units import printable
@@ -86,8 +86,8 @@ def copy_all(
     """
     before_7 = is_before_7(source) or is_before_7(target)
     copied, dialect = 0, Dialect(fields_expire, before_7, is_dragonfly(target))
-    for db in redis_queues.databases(source):
-        with redis_queues.selected(source, db), redis_queues.selected(target, db):
+    for db in keyspace.databases(source):
+        with keyspace.selected(source, db), keyspace.selected(target, db):
             for keys in steps(source, at_once=AT_ONCE):
                 batch = [key for key in keys if db or key != without]
                 passing.update(_copy(source, target, batch, dialect))

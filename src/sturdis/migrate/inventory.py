@@ -8,7 +8,7 @@ from sturdis import replies, servers
 from sturdis.migrate import copying
 from sturdis.migrate.compatibility import Inventory, OtherKeys
 from sturdis.migrate.observed import Observed
-from sturdis.redis import queues as redis_queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask, steps
 from sturdis.replies import ErrorReply, count, text, texts
 from sturdis.units import printable
@@ -75,8 +75,8 @@ def fields_expire(link: Link, seen: Observed) -> bool:
 
 def _types(link: Link) -> Iterator[Mapping[bytes, str]]:
     """Yield batches of keys with their types, while their database is selected."""
-    for db in redis_queues.databases(link):
-        with redis_queues.selected(link, db):
+    for db in keyspace.databases(link):
+        with keyspace.selected(link, db):
             for keys in steps(link, at_once=copying.AT_ONCE):
                 kinds = ask(link, (("TYPE", key) for key in keys))
                 yield dict(zip(keys, map(text, kinds), strict=True))

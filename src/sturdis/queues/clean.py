@@ -14,7 +14,7 @@ from sturdis.queues import changes, memory, reading
 from sturdis.queues.changes import Step
 from sturdis.queues.memory import MemoryUse
 from sturdis.queues.undo_file import Export
-from sturdis.redis import queues, search
+from sturdis.redis import keyspace, search
 from sturdis.redis.client import Link, ask
 from sturdis.redis.fallbacks import key_sizes
 from sturdis.redis.masters import Masters
@@ -111,7 +111,7 @@ def plan(
         for db, _names in candidates.by_db:
             in_db = (queue for queue in snapshot.figures if queue.db == db)
             for master, master_link, on_master in masters.with_queues(in_db):
-                with masters.using(master), queues.selected(master_link, db):
+                with masters.using(master), keyspace.selected(master_link, db):
                     parts += _parts(
                         master_link,
                         [snapshot.figures[queue] for queue in on_master],
@@ -208,7 +208,7 @@ def clean(
     with Masters(link) as masters:
         for part in wanted.parts:
             master_link = masters.link_of(part.queue)
-            with queues.selected(master_link, part.queue.db):
+            with keyspace.selected(master_link, part.queue.db):
                 if part.kind == "events":
                     if not may_stop(master_link):
                         trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)

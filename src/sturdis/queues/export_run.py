@@ -18,7 +18,7 @@ from sturdis.jobs.releases import BULL
 from sturdis.jobs.spill import spill
 from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.redis import budget, queues
+from sturdis.redis import budget, keyspace
 from sturdis.redis.client import Link, ask, checked
 from sturdis.redis.masters import Masters
 from sturdis.redis.schedulers import due_times
@@ -96,7 +96,7 @@ def write_queues(
     """Write queues, each given with its release; `progress` and errors as for `export`."""
     tally = tally or Tally()
     for master, db, group in masters.by_location(majors):
-        with queues.selected(master, db), spill(export_index.SCHEMA) as database:
+        with keyspace.selected(master, db), spill(export_index.SCHEMA) as database:
             index = export_index.Index(database, group)
             exporter = JobExporter(
                 master, group, index, file, tally, progress=lambda: progress(tally.jobs.total())

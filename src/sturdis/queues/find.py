@@ -20,7 +20,7 @@ from sturdis.queues.changes import Action
 from sturdis.queues.data_filter import DataFilter, UnevaluableError
 from sturdis.queues.undo_file import Export
 from sturdis.queues.where import Condition
-from sturdis.redis import budget, queues
+from sturdis.redis import budget, keyspace
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 
@@ -176,7 +176,7 @@ def find_everywhere(
         if len(matches) >= most:
             break
         before, queue_unevaluated = total, Unevaluated()
-        with queues.selected(link := masters.link_of(queue), queue.db):
+        with keyspace.selected(link := masters.link_of(queue), queue.db):
             batch = [
                 *islice(
                     _matching(link, queue, search, count, queue_unevaluated), most - len(matches)

@@ -12,7 +12,7 @@ from sturdis.bullmq import keys
 from sturdis.bullmq.keys import STATES, State
 from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
 from sturdis.facts import Unseen
-from sturdis.redis import queues
+from sturdis.redis import keyspace, queues
 from sturdis.redis.client import Link, RefusedError, ask, info
 from sturdis.redis.fallbacks import key_sizes
 from sturdis.redis.masters import Masters
@@ -94,7 +94,7 @@ def measure(
     """
     shares: list[MemoryShare] = []
     for database in databases:
-        with queues.selected(link, database.db):
+        with keyspace.selected(link, database.db):
             counts = [
                 (snapshot.queue, state, snapshot.counts.get(state.name, 0))
                 for snapshot in database.queues

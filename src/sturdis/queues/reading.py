@@ -13,7 +13,7 @@ from sturdis.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapsho
 from sturdis.local import clock
 from sturdis.metrics import queues as figures
 from sturdis.queues.table import Sight
-from sturdis.redis import queues, search
+from sturdis.redis import keyspace, queues, search
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import SAMPLE
@@ -61,7 +61,7 @@ def look_on(masters: Masters, names: Names) -> Sight:
     unreadable = 0
     for db, in_db in names.by_db:
         for name, link, on_master in masters.with_queues(in_db):
-            with masters.using(name), queues.selected(link, db):
+            with masters.using(name), keyspace.selected(link, db):
                 for result in _figures(link, on_master, now_ms, is_cluster=masters.is_cluster):
                     if isinstance(result, Queue):
                         unreadable += 1

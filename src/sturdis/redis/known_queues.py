@@ -16,7 +16,8 @@ from sturdis.facts import KeySample, Neighbour, NotVisible, Unseen
 from sturdis.redis import queues
 from sturdis.redis.client import KEYS_A_STEP, Link, ask, info
 from sturdis.redis.glance import Glances
-from sturdis.redis.queues import FoundNames, FoundQueues, selected
+from sturdis.redis.keyspace import selected
+from sturdis.redis.queues import FoundNames, FoundQueues
 from sturdis.replies import strings
 
 SAMPLE = 200

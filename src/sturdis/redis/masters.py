@@ -12,7 +12,7 @@ from sturdis.facts import Unseen
 from sturdis.redis.client import Link, RefusedError, ask_each, info
 from sturdis.redis.cluster import ClusterLink
 from sturdis.redis.dragonfly import emulates_cluster
-from sturdis.redis.queues import selected
+from sturdis.redis.keyspace import selected
 from sturdis.redis.topology import address_of, find_masters
 from sturdis.replies import Command, Reply
 

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from itertools import chain, islice
 from types import MappingProxyType
 from typing import NamedTuple
@@ -14,7 +13,6 @@ from sturdis import former
 from sturdis.bullmq import queues
 from sturdis.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
 from sturdis.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
-from sturdis.facts import Unseen
 from sturdis.redis import events
 from sturdis.redis.client import (
     KEYS_A_STEP,
@@ -23,10 +21,10 @@ from sturdis.redis.client import (
     RefusedError,
     ask,
     ask_each,
-    info,
     steps,
 )
 from sturdis.redis.fallbacks import key_sizes
+from sturdis.redis.keyspace import databases, selected
 from sturdis.replies import CLIENT_NAME, Command, Reply, count, number, parts, strings, text
 
 LOOKED_AT = 500
@@ -70,34 +68,6 @@ class FoundQueues(Struct, frozen=True):
         """Return the sampled keys that belong to no queue."""
         known = {snapshot.queue for snapshot in self.queues} | self.left_out
         return [key for key in self.sample if known.isdisjoint(queues.holding(key, self.db))]
-
-
-def databases(link: Link) -> list[int | None]:
-    """Return the databases with keys. The connection's own comes first, as None.
-
-    If INFO is refused, it is the only one.
-    """
-    answer = info(link, "keyspace")
-    names = () if isinstance(answer, Unseen) else answer
-    numbers = (int(name.removeprefix("db")) for name in names if name.startswith("db"))
-    return [None, *(number for number in numbers if number != link.db)]
-
-
-@contextmanager
-def selected(link: Link, db: int | None) -> Iterator[None]:
-    """Select a database within the block; None keeps the connection's own.
-
-    Raises:
-        RefusedError: The user may not select it.
-    """
-    if db is None:
-        yield
-        return
-    ask(link, [("SELECT", db)])
-    try:
-        yield
-    finally:
-        link.call("SELECT", link.db)
 
 
 def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:

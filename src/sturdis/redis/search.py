@@ -19,7 +19,7 @@ from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import Queue, QueueSnapshot
 from sturdis.errors import TargetError
 from sturdis.facts import Unseen
-from sturdis.redis import known_queues, queues
+from sturdis.redis import keyspace, known_queues, queues
 from sturdis.redis.client import KEYS_A_STEP, Link, RefusedError, info
 from sturdis.redis.known_queues import KnownOnNode, KnownQueues
 from sturdis.redis.masters import Masters
@@ -211,7 +211,7 @@ def _read(
         for start in range(0, len(names), LOOKED_AT):
             if name not in masters.links or time.monotonic() >= deadline:
                 break
-            with masters.using(name) as link, queues.selected(link, db):
+            with masters.using(name) as link, keyspace.selected(link, db):
                 batch = names[start : start + LOOKED_AT]
                 snapshots += queues.look(link, batch, late_ms=late_ms)
                 unread.difference_update(batch)

@@ -13,7 +13,7 @@ from sturdis.local import clock, signals
 from sturdis.migrate import copying, functions
 from sturdis.migrate.copying import Dialect
 from sturdis.migrate.observed import FIELDS_EXPIRE
-from sturdis.redis import client, fallbacks, queues
+from sturdis.redis import client, fallbacks, keyspace
 from sturdis.redis.client import Link, ask, steps
 from sturdis.redis.foreign import ForeignChanges
 from sturdis.repair.jobs import Resolution
@@ -40,12 +40,12 @@ def require_unused(link: Link, address: Address) -> None:
     Raises:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
     """
-    keyspace = client.info(link, "keyspace")
-    if isinstance(keyspace, Unseen):
-        raise _not_visible(address, keyspace.reason)
+    keyspace_info = client.info(link, "keyspace")
+    if isinstance(keyspace_info, Unseen):
+        raise _not_visible(address, keyspace_info.reason)
     other_clients = _other_clients(link, address)
     require_no_eviction(link, address)
-    if databases := [name for name in keyspace if name[:2] == "db"]:
+    if databases := [name for name in keyspace_info if name[:2] == "db"]:
         raise in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
     if count_libraries(link):
         raise in_use(address, "it has functions", "an empty server")
@@ -93,7 +93,7 @@ def require_no_eviction(link: Link, address: Address) -> None:
 def marked_databases(link: Link) -> dict[int, bool]:
     """Map each database marked by `restore --replace` to whether it is a staging database."""
     marked = {}
-    for listed in queues.databases(link):
+    for listed in keyspace.databases(link):
         db = link.db if listed is None else listed
         _selected, legacy_mark, mark = ask(
             link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)]
@@ -145,14 +145,14 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
     release = release_at(source)
     if target is None or release is None or servers.accepts_dump(target, release):
         return None
-    keyspace = client.info(source, "keyspace")
-    fields_expire = not isinstance(keyspace, Unseen) and replies.fields_expire(keyspace)
+    keyspace_info = client.info(source, "keyspace")
+    fields_expire = not isinstance(keyspace_info, Unseen) and replies.fields_expire(keyspace_info)
     if fields_expire and target.version[:2] < FIELDS_EXPIRE[target.product]:
         raise _cannot_hold(address, f"hash fields have an expiry, which {target} does not know")
     if target.too_old and count_libraries(source):
         raise _cannot_hold(address, f"there are functions, which {target} does not know")
-    for db in queues.databases(source):
-        with queues.selected(source, db):
+    for db in keyspace.databases(source):
+        with keyspace.selected(source, db):
             for keys in steps(source):
                 kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
                 for key, kind in zip(keys, kinds, strict=True):
@@ -218,9 +218,9 @@ class Copying:
         self, databases: Sequence[int], total: int, foreign: ForeignChanges, log: KeyLog
     ) -> None:
         transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
-        keyspace = client.info(self._source, "keyspace")
+        keyspace_info = client.info(self._source, "keyspace")
         # An expiring hash field is reported like a change by another client.
-        can_detect = not (isinstance(keyspace, Unseen) or replies.fields_expire(keyspace))
+        can_detect = not (isinstance(keyspace_info, Unseen) or replies.fields_expire(keyspace_info))
         for db in databases:
             with signals.deferred():  # a reply that nobody reads would be taken for the next
                 transfer.select(db, db)

@@ -9,7 +9,7 @@ from sturdis import providers
 from sturdis.bullmq.coverage import Coverage
 from sturdis.bullmq.queues import QueueSnapshot
 from sturdis.facts import KeySample, Unseen, not_searched
-from sturdis.redis import budget, client, queues
+from sturdis.redis import budget, client, keyspace, queues
 from sturdis.redis.client import Link, ask
 from sturdis.redis.known_queues import KnownQueues
 from sturdis.redis.queues import FoundQueues
@@ -87,14 +87,14 @@ def read_keys(
 
 
 def _queues(link: Link, database: FoundQueues) -> Sequence[QueueSnapshot]:
-    with queues.selected(link, database.db):
+    with keyspace.selected(link, database.db):
         return queues.measure_events(link, database.queues)
 
 
 def _sample(link: Link, database: FoundQueues) -> KeySample:
     """Measure the sampled keys of a database; stray ones belong to no queue and never expire."""
     outside = database.outside()
-    with queues.selected(link, database.db):
+    with keyspace.selected(link, database.db):
         expiries = ask(link, [("PTTL", key) for key in outside])
         sizes = dict(zip(database.sample, queues.measure_keys(link, database.sample), strict=True))
     stray = [key for key, expiry in zip(outside, expiries, strict=True) if expiry == NEVER]

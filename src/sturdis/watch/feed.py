@@ -11,7 +11,7 @@ from sturdis.bullmq.schedulers import Scheduler
 from sturdis.bullmq.text import to_text
 from sturdis.errors import AccessError, TargetError
 from sturdis.jobs.follow import Follower
-from sturdis.redis import budget, events, queues
+from sturdis.redis import budget, events, keyspace
 from sturdis.redis.client import Link, RefusedError, ask
 from sturdis.redis.masters import Masters
 from sturdis.replies import array, strings
@@ -100,7 +100,7 @@ class Feed:
         depth = min(PAST_EVENTS, max(MIN_PAST_EVENTS, ALL_PAST_EVENTS // max(1, new)))
         for snapshot in snapshots:
             queue, is_new, past = snapshot.queue, not known(snapshot.queue), []
-            with queues.selected(link, queue.db):
+            with keyspace.selected(link, queue.db):
                 if is_new and snapshot.events:
                     past = (next(events.newest(link, [queue], depth)) or [])[::-1]
                 tally = tally_of(queue, past[0].time_ms / 1000 if past else None)
@@ -205,7 +205,7 @@ class Feed:
     ) -> None:
         tally, names = self.tallies[queue], {}
         if jobs := tally.nameless(batch)[:MAX_NAMES_READ]:
-            with queues.selected(link, queue.db):
+            with keyspace.selected(link, queue.db):
                 replies = budget.call_all(link, [("HGET", queue.key(job), "name") for job in jobs])
             names = {
                 job: name for job, name in zip(jobs, replies, strict=True) if type(name) is bytes

@@ -38,7 +38,7 @@ from sturdis.local import clock
 from sturdis.queues import export_index, export_run
 from sturdis.queues.export_index import Index, Ranked
 from sturdis.queues.export_jobs import LISTS, JobExporter, Tally
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace
 from sturdis.redis.client import ask
 from sturdis.redis.masters import Masters
 from sturdis.redis.schedulers import due_times
@@ -132,7 +132,7 @@ def write(
         except BadLineError:  # a key that only looks like a job; copying would drop its line
             previous_export, states = EarlierExport(earlier_database, previous, {}), {}
         for link, db, local_majors in masters.by_location(majors):
-            with queues.selected(link, db), spill(export_index.SCHEMA) as database:
+            with keyspace.selected(link, db), spill(export_index.SCHEMA) as database:
                 index = Index(database, local_majors)
                 exporter = _ChangeExporter(
                     link, local_majors, index, file, tally, progress=checkpoint

@@ -18,7 +18,7 @@ from sturdis.invocation import sturdis
 from sturdis.jobs import discovery
 from sturdis.jobs.reader import to_fields
 from sturdis.reach.reached import Reached
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace, queues
 from sturdis.redis.client import Link, ask, info
 from sturdis.redis.masters import Masters
 from sturdis.replies import Command, Reply, calls, count, number, text
@@ -79,7 +79,7 @@ class Paired(Struct, frozen=True):
         """Select the database that a queue is compared in; yield its connection and name there."""
         db = self.pairing.compared_in(exported.db or 0)
         queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
-        with queues.selected(link := self.masters.link_of(queue), queue.db):
+        with keyspace.selected(link := self.masters.link_of(queue), queue.db):
             yield link, queue
 
 
@@ -118,7 +118,7 @@ def states_of(masters: Masters, snapshots: Sequence[QueueSnapshot]) -> dict[Queu
     """Return the states of queues that were just found."""
     by_queue: dict[Queue, QueueState] = {}
     for snapshot in snapshots:
-        with queues.selected(link := masters.link_of(snapshot.queue), snapshot.queue.db):
+        with keyspace.selected(link := masters.link_of(snapshot.queue), snapshot.queue.db):
             by_queue[snapshot.queue] = _state(link, snapshot, masters.name_of(snapshot.queue))
     return by_queue
 

@@ -16,7 +16,7 @@ from sturdis.bullmq.text import to_bytes
 from sturdis.errors import suppress_codes
 from sturdis.jobs import history
 from sturdis.jobs.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace
 from sturdis.redis.client import ask
 
 AT_ONCE = 500
@@ -126,7 +126,7 @@ class _Check:
         finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
         unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
         schedulers = [to_bytes(line.id) for line in batch if isinstance(line, SchedulerLine)]
-        with queues.selected(link, queue.db):
+        with keyspace.selected(link, queue.db):
             scores = ask(link, [("ZSCORE", queue.key("repeat"), name) for name in schedulers])
             self.lacks_one |= None in scores or bool(self._missing_jobs(unfinished))
             self._had_finished |= bool(finished)

@@ -17,7 +17,7 @@ from sturdis.jobs.export_format import ORPHANED
 from sturdis.local import binaries, clock
 from sturdis.local.temporary import temporary_folder
 from sturdis.queues import restore
-from sturdis.redis import queues
+from sturdis.redis import keyspace, queues
 from sturdis.redis.client import Link
 
 ANY_RELEASE = 5
@@ -82,7 +82,7 @@ def _differences(link: Link, path: Path, record: Record, checkpoint: Checkpoint)
     release = 0 if all(saved.releases.values()) else ANY_RELEASE
     restore.restore(link, path, saved, lambda _jobs: checkpoint(), release=release)
     for state in record.queues:
-        with queues.selected(link, state.db):
+        with keyspace.selected(link, state.db):
             queue = Queue(state.prefix, state.queue)
             if not link.call("EXISTS", queue.key("0:0")):  # in Bull it may be a job
                 link.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4

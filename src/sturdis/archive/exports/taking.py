@@ -33,7 +33,7 @@ from sturdis.local.temporary import temporary_folder
 from sturdis.queues import export_run
 from sturdis.queues.export_jobs import Tally
 from sturdis.reach.reached import Reached
-from sturdis.redis import client, queues
+from sturdis.redis import client, keyspace
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 
@@ -255,7 +255,7 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
     live.require_complete([*masters.failures.values()])
 
     def pulse(queue: Queue, earlier: Pulse | None = None) -> Pulse:
-        with queues.selected(link := masters.link_of(queue), queue.db):
+        with keyspace.selected(link := masters.link_of(queue), queue.db):
             return live.pulse(link, queue, earlier)
 
     before = baseline.queues
@@ -330,7 +330,7 @@ def _exported(
     for queue, sighting in before.items():
         now = sighting.state.progress
         if queue not in copied:
-            with queues.selected(link := masters.link_of(queue), queue.db):
+            with keyspace.selected(link := masters.link_of(queue), queue.db):
                 now = live.progress(link, queue)
         if not retention.was_deleted(sighting.state.progress, now):
             exported = replace(sighting.state, counts=counts.get(queue, {}), progress=now)

@@ -77,7 +77,7 @@ def resume(
 def _resume_restored(output: Output, target: str | None, place: Place) -> int:
     from sturdis.jobs import discovery, pausing
     from sturdis.queues import change_rules
-    from sturdis.redis import queues
+    from sturdis.redis import keyspace
     from sturdis.redis.masters import Masters
 
     resumed = []
@@ -91,7 +91,7 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
         ):
             log_entry: dict[str, object] = {"queue": queue.base, "changed": False}
             master = masters.link_of(queue)
-            with logged(output, "resume", server, log_entry), queues.selected(master, queue.db):
+            with logged(output, "resume", server, log_entry), keyspace.selected(master, queue.db):
                 log_entry["changed"] = change_rules.resume(master, queue)
             resumed.append(queue)
     for gap in coverage.gaps:

@@ -26,7 +26,7 @@ from sturdis.jobs.restore.targets import Options, targets
 from sturdis.local import binaries, data_folder, members
 from sturdis.queues.export_run import export
 from sturdis.reach.reached import Reached
-from sturdis.redis import budget, client, queues
+from sturdis.redis import budget, client, keyspace
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
 from sturdis.replies import Command, Reply, text
@@ -160,12 +160,12 @@ def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
 
 def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
     """Yield the keys of a copy whose content is not all in the same key of the master."""
-    (keyspace,) = client.ask(copy, [("INFO", "keyspace")])
-    for db in map(int, re.findall(r"^db(\d+):", text(keyspace), re.MULTILINE)):
+    (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
+    for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
         in_db = [queue for queue in copy_queues if (queue.db or 0) == db]
         moving = {to_bytes(queue.key(name)) for queue in in_db for name in MOVING}
         prefixes = tuple(to_bytes(queue.key("")) for queue in in_db)
-        with queues.selected(copy, db), queues.selected(master, db):
+        with keyspace.selected(copy, db), keyspace.selected(master, db):
             for page in client.steps(copy):
                 ttls = client.ask(copy, (("PTTL", key) for key in page))
                 locks = {

@@ -23,7 +23,7 @@ from sturdis.doctor.observe import history as observe_history
 from sturdis.errors import AccessError, TargetError
 from sturdis.jobs import failed, reader
 from sturdis.jobs.follow import Subscription, may_subscribe
-from sturdis.redis import queues, schedulers
+from sturdis.redis import keyspace, schedulers
 from sturdis.redis.client import LINK_SECONDS, Link, RefusedError, ask
 from sturdis.replies import count, strings, text
 
@@ -100,19 +100,19 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
     end = time.monotonic() + FAILURE_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < end, failing):
-        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, end)
     used = [sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1]
     limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(used)))
     limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
     end = time.monotonic() + TWIN_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < end, used):
-        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             adds = _adds(link, sample.queue, limit, end)
             by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
     end = time.monotonic() + TWIN_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < end, [*by_queue.values()]):
-        with suppress(RefusedError), queues.selected(link, sample.queue.db):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             by_queue[sample.queue] = with_vitals(link, sample)
     return tuple(by_queue.values())
 

@@ -30,7 +30,7 @@ from sturdis.doctor.observe.routine import Routine
 from sturdis.errors import OutputError
 from sturdis.facts import Unseen
 from sturdis.queues.check.run import Budget, can_measure, check
-from sturdis.redis import budget, events, queues
+from sturdis.redis import budget, events, keyspace, queues
 from sturdis.redis.client import Link, RefusedError, ask, ask_each
 from sturdis.redis.known_queues import KnownQueues
 from sturdis.redis.queues import FoundQueues
@@ -223,7 +223,7 @@ def watch_queues(
 
     def sample() -> Iterator[QueueSamples]:
         for db, watch in watches:
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 yield from next(watch)
 
     def settled() -> tuple[QueueSamples, ...]:

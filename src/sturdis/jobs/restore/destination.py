@@ -22,7 +22,7 @@ from sturdis.jobs.export_format import (
 from sturdis.jobs.reader import DEDUPLICATION, MORE
 from sturdis.jobs.restore_file import priority_of, queue_of
 from sturdis.local import clock
-from sturdis.redis import budget, queues
+from sturdis.redis import budget, keyspace
 from sturdis.redis.client import Link
 from sturdis.replies import ErrorReply, Reply, count, text, texts
 
@@ -176,7 +176,7 @@ class Destination(Struct, frozen=True):
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Return the reply to a script."""
-        with queues.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
+        with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         if isinstance(reply, ErrorReply):
             error = scripts.refused(self.link, f"put back jobs of {self.queue}", self.queue, reply)
@@ -247,7 +247,7 @@ class Destination(Struct, frozen=True):
     def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
         """Yield the ids of saved next jobs whose schedulers have another next job by now."""
         asked = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
-        with queues.selected(self.link, self.queue.db):
+        with keyspace.selected(self.link, self.queue.db):
             for line, score in zip(lines, self.link.call_all(asked), strict=True):
                 name, saved = to_bytes(line.id), int(float(line.next))
                 if isinstance(score, bytes) and (due := int(float(score))) != saved:

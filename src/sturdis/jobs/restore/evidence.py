@@ -8,7 +8,7 @@ from sturdis.bullmq.changes import fold
 from sturdis.jobs import history
 from sturdis.jobs.export_format import SCORED, JobLine, to_bytes
 from sturdis.jobs.restore.destination import Destination, Entry
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace
 from sturdis.redis.client import ask
 
 _STATES = {
@@ -25,7 +25,7 @@ class Witness:
 
     def __init__(self, to: Destination) -> None:
         self._to = to
-        with queues.selected(to.link, to.queue.db):
+        with keyspace.selected(to.link, to.queue.db):
             changes = fold(events.read(to.link, to.queue), details=False)
         self._last_events = {change.id: change.state for change in changes}
 
@@ -34,7 +34,7 @@ class Witness:
         if job.id.startswith("repeat:"):  # its scheduler has replaced it
             return False
         link, queue, name = self._to.link, self._to.queue, to_bytes(job.id)
-        with queues.selected(link, queue.db):
+        with keyspace.selected(link, queue.db):
             state = queue.key(job.state if job.state in SCORED else "delayed")
             marked = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
             progress, score = ask(link, [marked, ("ZSCORE", state, name)])

@@ -15,7 +15,7 @@ from sturdis.jobs.restore.destination import BATCH, Destination, Entry, batches
 from sturdis.jobs.restore.survey import RETURNING, Survey, surveyed
 from sturdis.jobs.restore.targets import Options
 from sturdis.jobs.restore_file import Saved, queue_of
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 
 _FINISHED = "state IN ('completed', 'failed')"
 _LISTED = f"state IN {LISTED}"
@@ -176,7 +176,7 @@ class _Run:
         destination = self._targets[queue_of(parent)]
         awaited = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
         children = iter(map(to_bytes, parent.dependencies))
-        with queues.selected(destination.link, destination.queue.db):
+        with keyspace.selected(destination.link, destination.queue.db):
             while batch := [*islice(children, 5 * BATCH)]:
                 exists = destination.link.call_all([("EXISTS", child) for child in batch])
                 gone = [child for child, count in zip(batch, exists, strict=True) if count == 0]

@@ -32,7 +32,7 @@ from sturdis.jobs.restore.conflicts import Conflict, Renames
 from sturdis.jobs.restore.destination import BATCH, Destination, Entry, batches
 from sturdis.jobs.restore_file import Saved, queue_of
 from sturdis.jobs.spill import spill
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import ask
 
 Verdict = Literal[
@@ -231,7 +231,7 @@ class Survey:
         paused = [
             ("EXISTS", destination.queue.key("paused"))
         ]  # pausing renames `wait`, until BullMQ 6
-        with queues.selected(destination.link, destination.queue.db):
+        with keyspace.selected(destination.link, destination.queue.db):
             before, is_complete = ask(destination.link, paused), True
             for name in _LISTS:
                 walk = ListWalk(destination.link, destination.queue.key(name))

@@ -7,7 +7,7 @@ from sturdis.errors import UsageError
 from sturdis.jobs import history, releases
 from sturdis.jobs.restore.destination import Destination
 from sturdis.jobs.restore_file import Saved
-from sturdis.redis import queues
+from sturdis.redis import keyspace, queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 
@@ -65,7 +65,7 @@ def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Des
     by_source = {}
     for source, queue in destinations(masters.entry, saved, options.source_db).items():
         link = masters.link_of(queue)
-        with queues.selected(link, queue.db):
+        with keyspace.selected(link, queue.db):
             history.require_readable(link, queue)
             major = _release(link, queue, source, saved, options.release)
         by_source[source] = Destination(link, queue, major, options.again, options.new_ids)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from sturdis.jobs.export_format import to_bytes, to_text
 from sturdis.jobs.lists import ListWalk
 from sturdis.jobs.restore.destination import Action, Destination, Entry, batches
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import ask
 from sturdis.replies import Reply, count, strings
 
@@ -113,7 +113,7 @@ class WaitList:
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
         link, key, position = self._to.link, self._to.wait_list(), 0
-        with queues.selected(link, self._to.queue.db):
+        with keyspace.selected(link, self._to.queue.db):
             if not self._count("anchor != x''"):
                 return count(ask(link, [("LLEN", key)])[0])
             for page in ListWalk(link, key):
@@ -208,7 +208,7 @@ class _Merge:
         yield from execute(f"{untaken} {_LAST_FIRST}", (token,))
 
     def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
-        with queues.selected(self._to.link, self._to.queue.db):  # each script selects anew
+        with keyspace.selected(self._to.link, self._to.queue.db):  # each script selects anew
             return next(pages, None)
 
     def _append(

@@ -21,7 +21,7 @@ from sturdis.queues.check import index as check_index
 from sturdis.queues.check.database import LAST_ROUND, Budget, DatabaseCheck, Progress
 from sturdis.queues.check.index import Finding, Index
 from sturdis.queues.check.report import merge_shares, problems_of, shares_of
-from sturdis.redis import queues, search
+from sturdis.redis import keyspace, queues, search
 from sturdis.redis.client import Link, RefusedError
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import QueueSearch
@@ -185,7 +185,7 @@ def checking(
                 continue
             snapshots, possible = databases[db]
             on_master = [snapshot for snapshot in snapshots if masters.is_on(name, snapshot.queue)]
-            with masters.using(name) as master, queues.selected(master, db):
+            with masters.using(name) as master, keyspace.selected(master, db):
                 db_check = DatabaseCheck(
                     master, db, index, on_master, possible, names=names, measure=measure
                 )
@@ -228,7 +228,7 @@ def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Data
     for db, possible in result.databases.items():
         snapshots: list[QueueSnapshot] = []
         for name, link, on_master in masters.with_queues(possible.names):
-            with masters.using(name), queues.selected(link, db):
+            with masters.using(name), keyspace.selected(link, db):
                 snapshots += _read_permitted(link, on_master, unread)
         databases[db] = (
             snapshots,

@@ -10,7 +10,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs import scripts
 from sturdis.queues import export_run
 from sturdis.queues.check.run import Checked
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace
 from sturdis.redis.client import Link, ask, ask_each, steps
 from sturdis.replies import text
 
@@ -35,13 +35,13 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
     others = [other for other in checked.known if other.db == queue.db]
     hosts = {other for other in others if queue in invariants.unprefixed(other)}
     link = checked.masters.link_of(queue)
-    with queues.selected(link, queue.db):
+    with keyspace.selected(link, queue.db):
         if any(ask(link, [("EXISTS", host.key("wait"), host.key("delayed")) for host in hosts])):
             return False  # with a `keyPrefix`, their jobs would be among these keys
         stamp = _activity(link, queue)
     if export is not None:
         export_run.export(checked.masters.entry, export, [queue])
-    with queues.selected(link, queue.db):
+    with keyspace.selected(link, queue.db):
         for suffixes in _deletable_keys(link, queue, layout.Owners(others)):
             case: list[str | bytes | int] = ["", stamp, len(suffixes), *suffixes]
             if not all(scripts.run_cases(link, "repair", queue, 0, "delete", 0, *case)):

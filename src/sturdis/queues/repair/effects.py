@@ -13,7 +13,7 @@ from sturdis.queues.check.report import to_problem
 from sturdis.queues.check.run import Checked
 from sturdis.queues.check.states import CheckedQueue
 from sturdis.queues.repair.run import Outcome
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 
 
 def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Problem]:
@@ -39,7 +39,7 @@ def _problems(
     link = checked.masters.link_of(queue)
     checked_queue = CheckedQueue(link, checked.index, QueueSnapshot(queue))
     by_kind: dict[Kind, list[Finding]] = defaultdict(list)
-    with queues.selected(link, queue.db):
+    with keyspace.selected(link, queue.db):
         for start in range(0, len(ids), BATCH):
             batch = ids[start : start + BATCH]
             for finding in check_links.inspect_parents(

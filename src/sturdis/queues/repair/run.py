@@ -26,7 +26,7 @@ from sturdis.queues.repair import cases as repair_cases
 from sturdis.queues.repair.cases import Case
 from sturdis.queues.repair.plan import Plan, Step
 from sturdis.queues.undo_file import Export
-from sturdis.redis import budget, queues
+from sturdis.redis import budget, keyspace, queues
 from sturdis.redis.client import Link, ask
 from sturdis.replies import count
 
@@ -99,7 +99,7 @@ def repair(
             outcome.fixed = repair_abandoned.delete(checked, queue, outcome.export)
             done(sum(result.fixed for result in outcomes))
             continue
-        with queues.selected(link, queue.db):
+        with keyspace.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
             major = releases.release_of(link, queue, release) if is_queue else release or 0
             fixer = _Fixer(link, checked, step, export, major, now_ms, ledger)

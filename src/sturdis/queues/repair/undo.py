@@ -10,7 +10,7 @@ from sturdis.jobs.export_format import FixLine, to_bytes
 from sturdis.jobs.restore.destination import REPLY_SECONDS, Destination
 from sturdis.jobs.restore_file import queue_of
 from sturdis.queues.repair.run import cases_per_script
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 
 _WHY_NOT = dict.fromkeys(
     ("drop", "forget", "move", "unlist", "unschedule"), "its keys were written since"
@@ -35,7 +35,7 @@ def undo(
     undone = 0
     for (queue, action), group in groupby(fixes, key=lambda fix: (queue_of(fix), fix.action)):
         target = targets[queue]
-        with queues.selected(target.link, target.queue.db), target.link.patient(REPLY_SECONDS):
+        with keyspace.selected(target.link, target.queue.db), target.link.patient(REPLY_SECONDS):
             is_large = action in ("drop", "release", "collect")  # logs or children
             size = 5 if is_large else cases_per_script(target.link, target.queue)
             while batch := [*islice(group, size)]:

@@ -38,7 +38,7 @@ from sturdis.jobs.restore.destination import Destination
 from sturdis.jobs.restore_file import queue_of
 from sturdis.jobs.spill import spill
 from sturdis.local.temporary import temporary_folder
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask
 from sturdis.redis.masters import Masters
 from sturdis.restore.queues import events, pauses
@@ -240,7 +240,7 @@ class _Comparison:
     def _read_events(self) -> None:
         for name, exported in self._exported_queues.items():
             outcome = self._outcomes[name]
-            with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
                 queue_events = Events(link, outcome.queue, exported)
             self._events[name] = queue_events
             if name not in self._restored:
@@ -260,7 +260,7 @@ class _Comparison:
         """Select the schedulers to restore, and the next jobs that they need."""
         for (name, scheduler), line in [*self._schedulers.items()]:
             outcome, member, due = self._outcomes[name], to_bytes(scheduler), int(float(line.next))
-            with queues.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
                 (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
             if isinstance(score, bytes):
                 is_needed = float(score) == due

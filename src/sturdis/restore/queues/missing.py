@@ -20,7 +20,7 @@ from sturdis.bullmq.queues import Queue
 from sturdis.jobs.export_format import to_text
 from sturdis.jobs.rules import RESTORED, Policy, names_its_work
 from sturdis.local.temporary import temporary_folder
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link, ask
 from sturdis.restore.fetching import Tell
 from sturdis.restore.plan import AtTime
@@ -165,7 +165,7 @@ def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, st
 def _lacking(live: Link, queue: Queue, losses: Sequence[Loss]) -> Iterator[tuple[Loss, str]]:
     names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
     commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
-    with queues.selected(live, queue.db or 0):
+    with keyspace.selected(live, queue.db or 0):
         replies = iter(ask(live, commands))
     for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
         losses, names, replies, replies, strict=True
@@ -182,7 +182,7 @@ def _lost_schedulers(live: Link | None, lost: LostJobs) -> list[str]:
     names = sorted(lost.history.lost_schedulers)
     if live and names:
         queue = lost.queue
-        with queues.selected(live, queue.db or 0):
+        with keyspace.selected(live, queue.db or 0):
             scores = ask(live, [("ZSCORE", queue.key("repeat"), name) for name in names])
         names = [name for name, score in zip(names, scores, strict=True) if score is None]
     return [*map(to_text, names)]

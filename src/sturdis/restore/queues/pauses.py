@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from sturdis.bullmq.queues import Pause
 from sturdis.jobs import pausing, releases
 from sturdis.queues import log
-from sturdis.redis import queues
+from sturdis.redis import keyspace, queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore.queues.outcomes import Options, Outcome
@@ -34,7 +34,7 @@ def plan(
     if not (outcome.jobs["unknown"] if options.pause is None else options.pause):
         return
     queue = outcome.queue
-    with queues.selected(link := masters.link_of(queue), queue.db):
+    with keyspace.selected(link := masters.link_of(queue), queue.db):
         snapshots = queues.look(link, [queue])
         live_major = (
             releases.release_for_pausing(link, queue) if snapshots and snapshots[0].major else 0
@@ -52,5 +52,5 @@ def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
         for outcome in outcomes:
             if outcome.pause_as:
                 master = masters.link_of(outcome.queue)
-                with queues.selected(master, outcome.queue.db):
+                with keyspace.selected(master, outcome.queue.db):
                     pausing.pause(master, outcome.queue, outcome.pause_as, note)

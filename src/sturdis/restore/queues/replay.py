@@ -23,7 +23,7 @@ from sturdis.errors import UsageError
 from sturdis.jobs import discovery, export_format, releases, restore_file
 from sturdis.jobs.export_format import QueuePart
 from sturdis.queues import export_run
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace, queues
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore.live import staging_databases
@@ -132,7 +132,7 @@ class Replay:
         with self._scratch(end) as link:
             before = {}
             for queue in self._queues(link, finds_more=not self._scope.queues):
-                with queues.selected(link, queue.db):
+                with keyspace.selected(link, queue.db):
                     before[queue] = live.progress(link, queue)
         if not before:
             return False
@@ -195,7 +195,7 @@ class Replay:
             names = filter(
                 None, (at_base(base, db or None, any_bytes=True) for base in sorted(self._bases))
             )
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 in_scope = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
                 existing += (snapshot.queue for snapshot in queues.look(link, in_scope))
         return existing
@@ -216,7 +216,7 @@ class Replay:
         history.begin(self._lines(number))
         history.keep_unwritable(self._unwritable[number], is_loss=False)
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
-        with queues.selected(link, queue.db), suppress(UsageError):
+        with keyspace.selected(link, queue.db), suppress(UsageError):
             history.major = releases.release_of(link, queue) or history.major
         return history
 
@@ -247,7 +247,7 @@ def every_queue(link: Link) -> list[Queue]:
 def _databases(link: Link) -> list[int]:
     """Return the databases with keys, without those that `restore --replace` has staged."""
     staging = staging_databases(link)
-    with_keys = (link.db if db is None else db for db in queues.databases(link))
+    with_keys = (link.db if db is None else db for db in keyspace.databases(link))
     return [db for db in with_keys if db not in staging]
 
 
@@ -267,7 +267,7 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
     missing jobs were finished or removed in the meantime.
     """
     last = before.last_event
-    with queues.selected(link, queue.db or 0):
+    with keyspace.selected(link, queue.db or 0):
         if events.holds(link, queue, last):
             return False
         now = live.progress(link, queue)
@@ -279,7 +279,7 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
 def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:
     """Return the ids of the jobs that finished or were removed since `before`."""
     last = before.last_event
-    with queues.selected(link, queue.db or 0):
+    with keyspace.selected(link, queue.db or 0):
         now = live.progress(link, queue)
         # Without all events since, a new job under a reused id would pass for the lost one.
         if not (last and now.first_event) or event_order(now.first_event) > event_order(last):

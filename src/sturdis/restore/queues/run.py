@@ -8,7 +8,7 @@ from sturdis.archive.interface import Backup, Kind
 from sturdis.bullmq.queues import Queue
 from sturdis.jobs import history
 from sturdis.reach.reached import Reached
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.restore.fetching import Tell
@@ -64,7 +64,7 @@ def note_restored(link: Link, outcomes: Sequence[Outcome]) -> None:
     """Record in each queue which files it got back, so that they are not offered again."""
     with Masters(link) as masters:
         for outcome in outcomes:
-            with queues.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
+            with keyspace.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
                 for file in outcome.files:
                     history.note_file(master, outcome.queue, file)
 

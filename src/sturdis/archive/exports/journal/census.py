@@ -17,7 +17,7 @@ from sturdis.bullmq.events import ENDS
 from sturdis.bullmq.keys import STATES
 from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.facts import Unseen
-from sturdis.redis import queues
+from sturdis.redis import keyspace, queues
 from sturdis.redis.client import Link, RefusedError, ask, info
 from sturdis.redis.masters import Masters
 from sturdis.redis.search import MOST_KEYS_A_STEP
@@ -150,7 +150,7 @@ class Census:
             if (link := masters.links.get(name)) is None:
                 continue
             own_db = None if db == link.db else db
-            with queues.selected(link, own_db):
+            with keyspace.selected(link, own_db):
                 scan = ("SCAN", cursor, "MATCH", bullmq.PATTERN, "COUNT", MOST_KEYS_A_STEP)
                 match ask(link, [scan]):
                     case [(bytes(next_cursor), keys)]:

@@ -36,7 +36,7 @@ from sturdis.local import clock
 from sturdis.queues.export_run import major_of
 from sturdis.reach import failover
 from sturdis.reach.reached import Reached
-from sturdis.redis import events, queues
+from sturdis.redis import events, keyspace, queues
 from sturdis.redis.client import RefusedError, info
 from sturdis.redis.masters import Masters
 from sturdis.replies import ErrorReply, count
@@ -475,7 +475,7 @@ class Recorder:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
         for queue, last_id in _last_ids(masters, empty).items():
-            with queues.selected(link := masters.link_of(queue), queue.db):
+            with keyspace.selected(link := masters.link_of(queue), queue.db):
                 snapshots = queues.look(link, [queue]) if last_id else []
             for snapshot in snapshots:
                 self._last_ids[queue] = snapshot.counter
@@ -511,7 +511,7 @@ class Recorder:
             block.major = major_of(snapshot)
             self._store_block(block)
             return
-        with queues.selected(link := masters.link_of(queue), queue.db):
+        with keyspace.selected(link := masters.link_of(queue), queue.db):
             self._follower.follow(queue, events.extent(link, queue).last)
 
     def _note_unsubscribed(self, queue: Queue) -> None:

@@ -12,7 +12,7 @@ from sturdis.bullmq.events import Event
 from sturdis.bullmq.queues import Queue
 from sturdis.bullmq.text import to_bytes
 from sturdis.jobs.reader import to_fields
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link
 from sturdis.redis.masters import Masters
 from sturdis.replies import Command, Reply, array
@@ -52,7 +52,7 @@ class Rereader:
             for change in reading.changes:
                 (active.add if change.state == "active" else active.discard)(change.id)
         for link, db, group in masters.by_location(readings):
-            with queues.selected(link, db):
+            with keyspace.selected(link, db):
                 self._read_database(link, group)
 
     def _read_database(self, link: Link, readings: Readings) -> None:
@@ -106,7 +106,7 @@ class Rereader:
         if number == len(self._schedulers.due.setdefault(queue, {})):
             return
         reading = Reading(self._new_block(queue))
-        with queues.selected(link := masters.link_of(queue), queue.db):
+        with keyspace.selected(link := masters.link_of(queue), queue.db):
             missing = self._schedulers.missing(link, queue)
             self._schedulers.read(link, {queue: reading}, {queue: missing})
         if missing:

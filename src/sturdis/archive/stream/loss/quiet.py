@@ -11,7 +11,7 @@ from sturdis.archive.stream.loss.deletions import Event
 from sturdis.bullmq.expectations import Expectations
 from sturdis.bullmq.queues import Queue, at_base
 from sturdis.jobs import history
-from sturdis.redis import queues
+from sturdis.redis import keyspace
 from sturdis.redis.client import Link
 
 
@@ -40,7 +40,7 @@ def is_restored(link: Link, loss: QuietLoss) -> bool:
         RefusedError: The user may not read the queues.
     """
     for queue in loss.queues:
-        with queues.selected(link, queue.db or 0):
+        with keyspace.selected(link, queue.db or 0):
             if not history.has_file(link, queue, loss.file):
                 return False
     return True
