@@ -7,16 +7,19 @@ The tables in `moved/` list those names. All modules are below `sturdis`:
     "another module" = "*"    # all other names
 
 A former module needs no file. A module that still exists, and has lost names, ends with
-`former.forward(__name__)`. Using a moved name warns. Importing its module does not, so that tools
-which import every module stay quiet. The tables are read only when a name or a module is missing.
+`former.forward(__name__)`. The tables are read only when a name or a module is missing.
+
+Using a moved name warns, unless `documented.txt` lists its module. Importing a module never warns,
+so that tools which import every module stay quiet.
 """
 
 import functools
 import sys
 import warnings
+from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from types import CodeType, ModuleType
 
 PACKAGE = "sturdis"
 
@@ -24,6 +27,8 @@ ADAPTERS = f"{__name__}."
 """Prefix of the modules that translate a former signature into today's."""
 
 ALL = "*"
+
+_MISSING = object()
 
 
 @functools.cache
@@ -40,6 +45,15 @@ def moved() -> dict[str, dict[str, tuple[str, str]]]:
                 for entry in entries.split():
                     names[entry.partition("=")[0]] = f"{PACKAGE}.{home}", entry.rpartition("=")[2]
     return by_module
+
+
+@functools.cache
+def documented() -> frozenset[str]:
+    """Return the former modules that the manual of a release told users to import."""
+    from importlib import resources
+
+    lines = resources.files(__name__).joinpath("documented.txt").read_text().splitlines()
+    return frozenset(line for line in lines if line.startswith(PACKAGE))
 
 
 def today(module: str, name: str) -> tuple[str, str]:
@@ -59,18 +73,42 @@ def forward(name: str) -> None:
     def find(attribute: str) -> object:
         if attribute == "__all__":
             return sorted(_public(module))
-        # The import system asks every module for names such as `__path__`, and for submodules.
-        folders = vars(module).get("__path__", ())
-        is_own = attribute[:2] == "__" or (folders and PathFinder.find_spec(attribute, folders))
-        home, current = (name, attribute) if is_own else today(name, attribute)
-        if (home, current) == (name, attribute) or not hasattr(import_module(home), current):
+        value = _moved_value(module, attribute)
+        if value is _MISSING:
             raise AttributeError(f"module {name!r} has no attribute {attribute!r}", name=attribute)
-        advice = "see docs/upgrading.md" if home.startswith(ADAPTERS) else f"use {home}.{current}"
-        message = f"{name}.{attribute} is deprecated: {advice}"
-        warnings.warn(message, DeprecationWarning, stacklevel=2)
-        return getattr(import_module(home), current)
+        if not isinstance(value, _FormerModule) and _is_deprecated(name, attribute):
+            warnings.warn(_deprecation(name, attribute), DeprecationWarning, stacklevel=2)
+        return value
 
     vars(module).update(__getattr__=find)
+
+
+def _moved_value(module: ModuleType, attribute: str) -> object:
+    """Return what an attribute of a module used to be, or `_MISSING`."""
+    # The import system asks every module for names such as `__path__`, and for submodules.
+    if attribute.startswith("__") or _spec_on_disk(attribute, vars(module).get("__path__", ())):
+        return _MISSING
+
+    value = _MISSING
+    home, current = today(module.__name__, attribute)
+    if (home, current) != (module.__name__, attribute):
+        value = getattr(import_module(home), current, _MISSING)
+
+    # Today's package may use the name of a former submodule for a different one.
+    submodule = f"{module.__name__}.{attribute}"
+    if (value is _MISSING or isinstance(value, ModuleType)) and _is_former(submodule):
+        return import_module(submodule)
+    return value
+
+
+def _is_deprecated(module: str, name: str) -> bool:
+    return module not in documented() or name in moved()[module]
+
+
+def _deprecation(module: str, name: str) -> str:
+    home, current = today(module, name)
+    advice = "see docs/upgrading.md" if home.startswith(ADAPTERS) else f"use {home}.{current}"
+    return f"{module}.{name} is deprecated: {advice}"
 
 
 def _public(module: ModuleType) -> set[str]:
@@ -84,22 +122,66 @@ def _is_package(name: str) -> bool:
     return any(module.startswith(f"{name}.") for module in moved())
 
 
-class _Finder:
-    """Finds and loads the former modules that have no file. It is asked after all others."""
+def _is_former(name: str) -> bool:
+    return name in moved() or _is_package(name)
 
-    def find_spec(self, name: str, *_where: object, **_options: object) -> ModuleSpec | None:
-        if not name.startswith(f"{PACKAGE}.") or not (name in moved() or _is_package(name)):
+
+def _spec_on_disk(name: str, folders: Sequence[str]) -> ModuleSpec | None:
+    """Return the spec of a module that has a file.
+
+    An upgrade can leave behind a former package's directory, with only `__pycache__` in it.
+    Python would import that as an empty namespace package.
+    """
+    spec = PathFinder.find_spec(name, folders)
+    return spec if spec and spec.origin else None
+
+
+class _FormerModule(ModuleType):
+    """A module that has no file any more."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # Python stores an imported submodule in its package, where it would hide a function of the
+        # same name, such as `verify.checks.check`.
+        if not isinstance(value, _FormerModule):
+            super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*vars(self), *_public(self)})
+
+
+class _Finder:
+    """Finds and loads the former modules that have no file."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, *_target: object, **_options: object
+    ) -> ModuleSpec | None:
+        if not name.startswith(f"{PACKAGE}."):
+            return None
+        if spec := _spec_on_disk(name, path or ()):
+            return spec
+        if not _is_former(name):
             return None
         # Deriving from importlib.abc.Loader would cost every command several milliseconds.
         return ModuleSpec(name, self, is_package=_is_package(name))  # type: ignore[arg-type]
 
-    def create_module(self, _spec: ModuleSpec) -> None:
-        """Let Python create the module."""
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _FormerModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
         forward(module.__name__)
 
+    def get_code(self, name: str) -> CodeType | None:
+        """Support `python -m`, with which a backup process of 0.4.0 starts its maintenance."""
+        home, _name = today(name, ALL)
+        if home == name:
+            return None
+        program = f"import runpy; runpy.run_module({home!r}, run_name='__main__', alter_sys=True)"
+        return compile(program, name, "exec")
+
 
 def install() -> None:
     """Make the former modules importable."""
-    sys.meta_path.append(_Finder())
+    # Some tools replace Python's own finder.
+    position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
+    sys.meta_path.insert(position, _Finder())
+    forward(PACKAGE)

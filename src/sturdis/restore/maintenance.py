@@ -7,6 +7,7 @@ import os
 import pickle
 import sys
 import time
+import warnings
 from contextlib import suppress
 from pathlib import Path
 
@@ -119,7 +120,9 @@ def _available_memory() -> int | None:
 
 def main() -> None:
     """Read a `Round` from standard input, and print its `Outcome`."""
-    request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    # A parent that was started before an upgrade names its classes by their former paths.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
     invocation.started_as(request.command)
     os.nice(10)
     with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server
