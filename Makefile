@@ -124,12 +124,12 @@ drill-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 
 # Lines that docs/repair-record.jsonl has already are not made again.
 repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@$(RUN)/python -m tests.repair.record $(ARGS)
+	@$(RUN)/python -m tests.data.repair.record $(ARGS)
 
 picture: .venv/dev.stamp tests/bullmq/node_modules/.stamp
 	@$(RUN)/python scripts/picture.py docs/picture.svg
 	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q tests/queues/test_board.py -k picture
-	@WATCH_PICTURE=$(CURDIR)/docs/watch.png $(RUN)/python -m pytest -q tests/watch/test_page.py -k picture
+	@WATCH_PICTURE=$(CURDIR)/docs/watch.png $(RUN)/python -m pytest -q tests/health/watch/test_page.py -k picture
 
 npm: .venv/dev.stamp
 	@$(RUN)/python npm/build.py $(ARGS)

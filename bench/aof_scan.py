@@ -9,7 +9,7 @@ from typing import cast
 
 from bench.figures import at_least, geometric_mean, lower_bound, wall_ms
 from bench.scan import LEAST_RATIO, written_by_bullmq
-from sturdis.repair import regions, units
+from sturdis.data.repair import regions, units
 
 PAIRS = 10
 """Fewer than for the guard's scan, of which this one is a part: it also knows the commands."""

@@ -22,14 +22,14 @@ from bench.bare import Bare
 from bench.figures import at_most, geometric_mean, lower_bound, wall_ms
 from bench.startup import STURDIS
 from bench.throughput import Done, bullmq, has_bullmq
-from sturdis import replies
-from sturdis.archive import run as archive
-from sturdis.archive import segments
-from sturdis.archive.stores.opening import open_store
-from sturdis.local import binaries, ports
-from sturdis.redis import client
-from sturdis.redis.client import Link
-from sturdis.spec import Memory, Spec
+from sturdis.access.local import binaries, ports
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import run as archive
+from sturdis.data.archive import segments
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model import replies
+from sturdis.model.spec import Memory, Spec
 
 MOST_CPU = 120
 """Per cent of the CPU time that the server takes for a job without an archive."""

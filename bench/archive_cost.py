@@ -21,20 +21,20 @@ from bench import archive, bare
 from bench.figures import at_most
 from bench.startup import STURDIS
 from bench.throughput import bullmq, has_bullmq
-from sturdis import replies
-from sturdis.archive import layout
-from sturdis.archive.exports import taking
-from sturdis.archive.exports.changes import Baseline
-from sturdis.archive.notices import Followed
-from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream.loss import accident_index
-from sturdis.archive.stream.writer import integrity
-from sturdis.archive.stream.writer.archiver import WATCH_SECONDS
-from sturdis.archive.stream.writer.maintenance import REPLAY_BYTES, Policy, Round
-from sturdis.local import binaries
-from sturdis.reach.server import at_address
-from sturdis.redis.client import Link
-from sturdis.restore.maintenance import maintain
+from sturdis.access.local import binaries
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports.changes import Baseline
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.loss import accident_index
+from sturdis.data.archive.stream.writer import integrity
+from sturdis.data.archive.stream.writer.archiver import WATCH_SECONDS
+from sturdis.data.archive.stream.writer.maintenance import REPLAY_BYTES, Policy, Round
+from sturdis.data.restore.maintenance import maintain
+from sturdis.model import replies
 
 QUEUES, JOBS, CHANGED = 5, (2_000, 20_000), (100, 1_000)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tests.support.servers import wait_until
 
-from sturdis.address import Address
-from sturdis.local import ports
-from sturdis.render.redis_conf import ServerSetup, redis_conf
-from sturdis.spec import Spec
+from sturdis.access.local import ports
+from sturdis.model.address import Address
+from sturdis.model.render.redis_conf import ServerSetup, redis_conf
+from sturdis.model.spec import Spec
 
 RESOLUTION = 0.001
 """Seconds between two looks for the first PONG, which start-up is measured to."""

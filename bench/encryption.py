@@ -20,9 +20,9 @@ from bench.archive import ROOMY, Cost, fill, measured, peak_megabytes
 from bench.bare import Bare
 from bench.figures import at_most, geometric_mean
 from bench.startup import STURDIS
-from sturdis import replies
-from sturdis.local import binaries
-from sturdis.redis.client import Link
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.model import replies
 
 MOST_CPU = 115
 """Per cent of the CPU time of the same work without a key."""

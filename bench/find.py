@@ -17,13 +17,13 @@ from pathlib import Path
 from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench.figures import PAIRS, times_baseline
-from sturdis.address import Address
-from sturdis.bullmq.queues import named
-from sturdis.local import binaries
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import named
+from sturdis.model.replies import Command, Reply
 from sturdis.queues.find import Search, find
 from sturdis.queues.where import condition
-from sturdis.redis.client import Link
-from sturdis.replies import Command, Reply
 
 RATIO = 2
 FILLED_AT_ONCE = 1_000

@@ -18,8 +18,8 @@ from tests.support.traffic import Ledger, Site
 from bench.archive import peak_megabytes, timed
 from bench.figures import at_most, geometric_mean
 from bench.throughput import bullmq, has_bullmq
-from sturdis.archive.exports.run import JOURNALED_EVERY
-from sturdis.local import clock
+from sturdis.access.local import clock
+from sturdis.data.archive.exports.run import JOURNALED_EVERY
 
 SLOW, FAST = 30, 1_000
 """Jobs a second."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bench.figures import at_most, times_baseline
-from sturdis.doctor.logs import kinds
+from sturdis.health.doctor.logs import kinds
 
 MEGABYTES = 100
 PAIRS = 3

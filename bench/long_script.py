@@ -21,12 +21,12 @@ from pathlib import Path
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
-from sturdis import replies
-from sturdis.address import Address, Sentinels
-from sturdis.bullmq import connection
-from sturdis.bullmq.connection import Login
-from sturdis.redis import sentinels
-from sturdis.redis.client import Link
+from sturdis.access.redis import sentinels
+from sturdis.access.redis.client import Link
+from sturdis.model import replies
+from sturdis.model.address import Address, Sentinels
+from sturdis.model.bullmq import connection
+from sturdis.model.bullmq.connection import Login
 
 NODE_MODULES = Path(__file__).parents[1] / "tests/bullmq/node_modules"
 

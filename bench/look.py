@@ -5,9 +5,9 @@ import subprocess
 import sys
 
 from bench.figures import PAIRS, times_baseline, wall_ms
-from sturdis import address
-from sturdis.local import binaries
-from sturdis.redis.client import Link
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.model import address
 
 RATIO = 2.5
 KEYS = 500_000

@@ -17,9 +17,9 @@ from tests.support.moves import two_servers, url
 from tests.support.running import STURDIS
 from tests.support.servers import LOOPBACK, PATIENCE, wait_until
 
-from sturdis.address import Address
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.drill.load import log as load_log
+from sturdis.model.address import Address
 
 JOBS = 150
 """Jobs that are done before the move, and after it."""

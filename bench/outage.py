@@ -27,13 +27,13 @@ from bullmq import Queue
 from tests.matrix import CACHE
 from tests.support.servers import LOOPBACK, Server, start_server
 
-from sturdis.address import Address
-from sturdis.bullmq import connection
-from sturdis.bullmq.connection import Login
+from sturdis.access.local import ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
-from sturdis.local import ports
-from sturdis.probe import run
-from sturdis.probe.judge import State
+from sturdis.health.probe import run
+from sturdis.health.probe.judge import State
+from sturdis.model.address import Address
+from sturdis.model.bullmq import connection
+from sturdis.model.bullmq.connection import Login
 
 RELEASES = {"bullmq-5": "5.81.6", "bullmq-6-3-0": "6.3.0", "bullmq-6": "6.7.12"}
 """Releases in Node, by the alias they are installed under. 6.0.7 to 6.3.2 have a known defect."""

@@ -12,8 +12,8 @@ from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
 
 from bench.figures import times_baseline, wall_ms
-from sturdis.render import objects, workload
-from sturdis.spec import Spec, file
+from sturdis.model.render import objects, workload
+from sturdis.model.spec import Spec, file
 
 PAIRS = 10
 RATIO = 1.5

@@ -19,13 +19,13 @@ from pathlib import Path
 from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench.figures import at_most
-from sturdis.address import Address
-from sturdis.bullmq.queues import Queue
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command, Reply
 from sturdis.queues import change_rules, clean
 from sturdis.queues.find import Search
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import Command, Reply
 
 SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")

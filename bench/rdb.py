@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from tests.rdb import bases
+from tests.model.rdb import bases
 
-from sturdis.local import binaries
-from sturdis.rdb import checksum, correction, databases, records, salvage, writer
+from sturdis.access.local import binaries
+from sturdis.model.rdb import checksum, correction, databases, records, salvage, writer
 
 PAGE = 4096
 Result = TypeVar("Result")

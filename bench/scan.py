@@ -8,8 +8,8 @@ from pathlib import Path
 
 from bench.figures import PAIRS, at_least, geometric_mean, lower_bound, wall_ms
 from bench.startup import STURDIS
-from sturdis.aof.scan import scan
-from sturdis.local.aof_guard import CHUNK
+from sturdis.access.local.aof_guard import CHUNK
+from sturdis.model.aof.scan import scan
 
 LEAST_RATIO = 0.5
 FILE_BYTES = 32 << 20

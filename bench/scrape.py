@@ -13,13 +13,13 @@ from tests.support.servers import wait_until
 
 from bench import bare
 from bench.figures import times_baseline
-from sturdis import replies
-from sturdis.address import Address
-from sturdis.local import binaries
-from sturdis.metrics.samples import exposition
-from sturdis.metrics.source import MetricsSource
-from sturdis.redis.client import Link
-from sturdis.replies import Command, text
+from sturdis.access.local import binaries
+from sturdis.access.metrics.samples import exposition
+from sturdis.access.metrics.source import MetricsSource
+from sturdis.access.redis.client import Link
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.replies import Command, text
 
 QUEUES = 1_000
 JOBS = 25

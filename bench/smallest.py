@@ -13,8 +13,8 @@ from tests.support.servers import wait_until
 
 from bench import bare
 from bench.startup import STURDIS
-from sturdis import units
-from sturdis.local import binaries
+from sturdis.access.local import binaries
+from sturdis.text import units
 
 
 def measure(path: str) -> str:

@@ -6,7 +6,7 @@ import sys
 
 from bench import bare
 from bench.figures import PAIRS, times_baseline, wall_ms
-from sturdis.local import binaries
+from sturdis.access.local import binaries
 
 HELP_RATIO = 1.7
 UP_RATIO = 2.5

@@ -23,9 +23,9 @@ from typing import NamedTuple
 from bench import bare
 from bench.figures import at_least, geometric_mean, lower_bound
 from bench.startup import STURDIS
-from sturdis.address import Address
-from sturdis.local import binaries, ports
-from sturdis.redis.client import Link
+from sturdis.access.local import binaries, ports
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
 
 LEAST_RATIO = 0.95
 PAIRS = 30

@@ -12,8 +12,8 @@ from pathlib import Path
 import redis
 
 from bench import bare
-from sturdis.local import binaries
-from sturdis.spec import Memory, Spec
+from sturdis.access.local import binaries
+from sturdis.model.spec import Memory, Spec
 
 MAXMEMORY = 256 << 20
 FULL = 0.9

@@ -17,21 +17,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from record.watch import EXPECTED, watching
+from tests.health.watch.weeks import score
+from tests.health.watch.weeks.applications import APPLICATIONS
 from tests.support import SUPPORT
 from tests.support.servers import wait_until
 from tests.support.watching import fill, hook, idle, run_jobs, waiting
-from tests.watch.weeks import score
-from tests.watch.weeks.applications import APPLICATIONS
 
 from bench import bare, scrape
 from bench.figures import at_least, at_most
-from sturdis.local import binaries, ports
-from sturdis.redis.bounded import BoundedSocket
-from sturdis.redis.client import Link
-from sturdis.target import TargetRequest
-from sturdis.watch.history import DAY, HOUR, STEPS, WEEK, Figures, History, Memory
-from sturdis.watch.reasons import TURN_ROUNDS
-from sturdis.watch.run import EVERY, Settings, View, Watcher
+from sturdis.access.local import binaries, ports
+from sturdis.access.redis.bounded import BoundedSocket
+from sturdis.access.redis.client import Link
+from sturdis.health.watch.history import DAY, HOUR, STEPS, WEEK, Figures, History, Memory
+from sturdis.health.watch.reasons import TURN_ROUNDS
+from sturdis.health.watch.run import EVERY, Settings, View, Watcher
+from sturdis.model.target import TargetRequest
 
 JOBS, QUEUES = 200_000, 10
 PAIRS = 10
@@ -59,7 +59,7 @@ from functools import partial
 from sturdis.__main__ import FEW_COLLECTIONS, gc, main
 gc.set_threshold(FEW_COLLECTIONS)
 from sturdis.cli import watch
-from sturdis.doctor import observe_server
+from sturdis.health.doctor import observe_server
 watch.SHORTEST_SECONDS = 0
 observe_server.watch_server = partial(observe_server.watch_server, seconds=0)
 main()

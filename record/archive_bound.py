@@ -14,11 +14,11 @@ from pathlib import Path
 from tests.support.archives import BOUNDED, MAX_LOSS, archiving, wait_until_stored
 from tests.support.servers import LOOPBACK, start_server
 
-from sturdis.address import Address
-from sturdis.archive.notices import Followed
-from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream.writer.archiver import EVERY
-from sturdis.redis.client import Link
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.archiver import EVERY
+from sturdis.model.address import Address
 
 LONGEST = 2.0
 """Most seconds of writes before the store is taken away."""

@@ -18,10 +18,10 @@ from tests.support.archives import SETTINGS, restored
 from tests.support.running import STURDIS
 from tests.support.servers import LOOPBACK, start_server
 
-from sturdis.address import Address
-from sturdis.archive.stores.opening import open_store
+from sturdis.data.archive.stores.opening import open_store
 from sturdis.drill import ledger
 from sturdis.drill.events import Acknowledged
+from sturdis.model.address import Address
 
 LONGEST = 5.0
 """Seconds that the load runs at the most, from its first jobs on."""

@@ -17,6 +17,7 @@ import msgspec
 from record import plan
 from record.plan import Wanted
 from record.results import ROOT, Batch, Host
+from sturdis.access.local import binaries
 from sturdis.drill import ledger, scenario_files, verdict
 from sturdis.drill import run as drill_run
 from sturdis.drill.configurations import DEPLOYMENT
@@ -24,8 +25,7 @@ from sturdis.drill.ledger import LostJob
 from sturdis.drill.report import Choices
 from sturdis.drill.scenario import Ability, Scenario
 from sturdis.drill.verdict import Outcome
-from sturdis.local import binaries
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 TOLD = 3
 """Reasons of a verdict that go on record."""

@@ -15,7 +15,7 @@ from msgspec import Struct
 from tests.support import traffic
 from tests.support.traffic import Accident, Casualty, Ledger, Site
 
-from sturdis.local import clock
+from sturdis.access.local import clock
 
 HEALTHY = "healthy"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from record import plan, results, tables
 from record.results import ROOT, Batch
 from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 PAGE = ROOT / "docs/drill-record.md"
 

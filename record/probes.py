@@ -18,7 +18,7 @@ from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
 from sturdis.drill.faults import rig_fault
 from sturdis.drill.journal import Journal
 from sturdis.drill.local.rig import Rig, RigPlan
-from sturdis.replies import ErrorReply
+from sturdis.model.replies import ErrorReply
 
 
 class Probe(Enum):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "docs/drill-record.jsonl"

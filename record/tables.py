@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import exp, lgamma, log, log1p
 
 from record.results import Batch
-from sturdis.report import Verdict, tally
+from sturdis.model.report import Verdict, tally
 
 CONFIDENCE = 0.95
 """One-sided: in 95 of 100 records the share is below the bound."""

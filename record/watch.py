@@ -20,8 +20,8 @@ from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
 from tests.support.servers import start_server
 
-from sturdis.target import TargetRequest
-from sturdis.watch.run import Settings, View, Watcher
+from sturdis.health.watch.run import Settings, View, Watcher
+from sturdis.model.target import TargetRequest
 
 DEPARTURES = {
     "one-name": ("jobs.name_failing", "job password-reset"),

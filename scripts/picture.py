@@ -13,7 +13,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-from sturdis.local import binaries
+from sturdis.access.local import binaries
 
 WIDTH = 80
 

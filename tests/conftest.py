@@ -38,13 +38,13 @@ PROCESSES_A_CORE = 3
 LONG = tuple(
     f"tests/{path}"
     for path in (
-        "drill/test_process_faults.py", "doctor/test_advice.py",
-        "render/test_alerts_exporter.py", "archive/", "restore/queues/",
-        "connect/test_contract.py", "migrate/test_migrate.py",
-        "aof/test_manifest_damage.py", "up/test_sentinel.py",
-        "verify/test_verify.py", "verify/test_sentinel.py",
-        "verify/test_targets.py", "drill/test_kill9.py", "repair/test_corpus.py",
-        "redis/test_releases.py", "reach/test_targets.py", "test_accounting.py",
+        "drill/test_process_faults.py", "health/doctor/test_advice.py",
+        "model/render/test_alerts_exporter.py", "data/archive/", "data/restore/queues/",
+        "deploy/connect/test_contract.py", "data/migrate/test_migrate.py",
+        "model/aof/test_manifest_damage.py", "deploy/up/test_sentinel.py",
+        "health/verify/test_verify.py", "health/verify/test_sentinel.py",
+        "health/verify/test_targets.py", "drill/test_kill9.py", "data/repair/test_corpus.py",
+        "access/redis/test_releases.py", "access/reach/test_targets.py", "test_accounting.py",
         "test_docs.py", "promises/",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.local import binaries
-from sturdis.servers import OLDEST, Product
+from sturdis.access.local import binaries
+from sturdis.model.servers import OLDEST, Product
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 TRIXIE = CACHE / "sturdis/trixie/bin"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 
-from sturdis.units import counted
+from sturdis.text.units import counted
 from tests import matrix, selection, tiers
 
 FIGURES = "figures"

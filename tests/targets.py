@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.redis.client import Link
-from sturdis.replies import text
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.replies import text
 from tests.support import preloaded
 from tests.support.http_servers import asked
 from tests.support.running import sturdis

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from sturdis import errors
-from sturdis.verify import checks
+from sturdis.health.verify import checks
 from tests import documents, tiers
 from tests.documents import ROOT
 
@@ -100,7 +100,7 @@ every_text = pytest.mark.parametrize(
 )
 
 CITED = re.compile(
-    r"`((?:aof|apply|archive|backup|bullmq|cli|copy|doctor|drill|gitops|grow|jobs|kubernetes|local|metrics|migrate|reach|recover|redis|render|repair|restore|spec|up|verify|watch)/[a-z_]+(?:[./][A-Za-z_]\w*)*)"
+    r"`((?:access|data|deploy|health|model|text|aof|apply|archive|backup|bullmq|cli|copy|doctor|drill|gitops|grow|jobs|kubernetes|local|metrics|migrate|reach|recover|redis|render|repair|restore|spec|up|verify|watch)/[a-z_]+(?:[./][A-Za-z_]\w*)*)"
 )
 RUN = re.compile(
     r"\b(?:pytest (?P<tests>tests[\w/.]*)(?: -k (?P<words>\w+))?|python -m (?P<module>[\w.]+))"

@@ -5,9 +5,9 @@ import pytest
 from record import page, plan, results
 from record.results import Batch
 
-from sturdis.report import Verdict
-from tests.repair import record as repair_record
-from tests.repair import table
+from sturdis.model.report import Verdict
+from tests.data.repair import record as repair_record
+from tests.data.repair import table
 
 KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.pure
 
 PROGRAM = """
 import signal, sys, threading
-from sturdis import system
+from sturdis.access import system
 
 class Finalized:
     def __del__(self):

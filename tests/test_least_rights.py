@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from sturdis.replies import texts
+from sturdis.model.replies import texts
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 from tests.support.watching import waiting

@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import pytest
 
-from sturdis.address import Address
+from sturdis.access.redis.client import Link
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply
 from tests import matrix, tiers
 from tests.support import SUPPORT
 from tests.support.cli_commands import COMMANDS

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from sturdis.pasteable import commands_last
+from sturdis.text.pasteable import commands_last
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import SETTINGS

@@ -16,7 +16,7 @@ import pytest
 from bullmq import Queue
 
 from sturdis.cli.main import POSIX_ONLY, VERBS
-from sturdis.commands import powershell_command
+from sturdis.model.commands import powershell_command
 from tests import tiers
 from tests.support.running import sturdis
 from tests.support.servers import start_server

@@ -7,7 +7,7 @@ import sys
 
 from sturdis.drill import run
 from sturdis.drill.report import Choices, outcome_lines
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 
 def main() -> int:

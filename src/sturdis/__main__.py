@@ -2,7 +2,7 @@
 
 import gc
 
-from sturdis import system
+from sturdis.access import system
 
 FEW_COLLECTIONS = 50_000
 """Threshold of the garbage collector: with Python's 700, imports take a tenth longer."""

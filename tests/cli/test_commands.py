@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.address import Tls, has_scheme
-from sturdis.bullmq.problems import Kind, Problem
-from sturdis.bullmq.queues import Queue, named
 from sturdis.cli.main import VERBS
 from sturdis.cli.shared.output import Output
-from sturdis.commands import PLAIN, Commands, shell_command
-from sturdis.doctor.judge.advice import queue_task
+from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.model.address import Tls, has_scheme
+from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.queues import Queue, named
+from sturdis.model.commands import PLAIN, Commands, shell_command
 
 pytestmark = pytest.mark.pure
 

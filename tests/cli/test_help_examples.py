@@ -5,10 +5,10 @@ import asyncio
 import click
 import pytest
 
-from sturdis.archive.stores.opening import open_store
 from sturdis.cli import main
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.usage import ADDRESS, USAGE
+from sturdis.data.archive.stores.opening import open_store
 from tests.support import archives
 from tests.support.examining import SETTINGS, add
 from tests.support.faults import url_of

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from sturdis.up import host
-from sturdis.up.supervisor import StopRequested
+from sturdis.deploy.up import host
+from sturdis.deploy.up.supervisor import StopRequested
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import start_server
 

@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from sturdis.local import files
+from sturdis.access.local import files
 from tests.support.running import error_code, running, sturdis, sturdis_of_an_ordinary_user
 from tests.support.servers import start_server
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from sturdis.cli.shared import junit
 from sturdis.errors import TargetError
-from sturdis.report import Finding, Report, Verdict
+from sturdis.model.report import Finding, Report, Verdict
 
 pytestmark = pytest.mark.pure
 

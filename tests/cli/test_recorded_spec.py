@@ -6,10 +6,10 @@ import shutil
 
 import pytest
 
-from sturdis.gitops.recorded import recorded_specs
-from sturdis.kubernetes.owners import TRACKING_ID
-from sturdis.render import objects
-from sturdis.spec.load import load_spec
+from sturdis.access.kubernetes.owners import TRACKING_ID
+from sturdis.deploy.gitops.recorded import recorded_specs
+from sturdis.model.render import objects
+from sturdis.model.spec.load import load_spec
 from tests.documents import ROOT
 from tests.support.api_server import holding
 from tests.support.running import error_code, sturdis, with_sturdis

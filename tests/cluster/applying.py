@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sturdis.spec import Spec, load
+from sturdis.model.spec import Spec, load
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
 from tests.support.running import STURDIS, sturdis

@@ -8,11 +8,11 @@ import socketserver
 import ssl
 import threading
 
-from sturdis.archive import run as archive
+from sturdis.access.reach.server import reach
+from sturdis.data.archive import run as archive
 from sturdis.errors import ArchiveError, SturdisError
-from sturdis.reach.server import reach
-from sturdis.replies import ErrorReply
-from sturdis.target import ClusterRequest
+from sturdis.model.replies import ErrorReply
+from sturdis.model.target import ClusterRequest
 from tests.cluster import deployments
 from tests.cluster.deployments import Deployed
 from tests.cluster.machine.images import STURDIS

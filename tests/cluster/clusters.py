@@ -19,7 +19,7 @@ from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.apps_v1 import StatefulSet
 from lightkube.resources.core_v1 import Namespace, PersistentVolume
 
-from sturdis.kubernetes.kubeconfig import choose
+from sturdis.access.kubernetes.kubeconfig import choose
 from tests.cluster.machine import places
 
 ASKED_FOR = "STURDIS_TEST_CLUSTER"

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sturdis.render import metadata, objects
-from sturdis.spec import Spec, load
+from sturdis.model.render import metadata, objects
+from sturdis.model.spec import Spec, load
 from tests.cluster.clusters import Cluster
 from tests.support.running import sturdis
 

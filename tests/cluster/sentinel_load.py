@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from sturdis.connect.run import find_login
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import connect
+from sturdis.deploy.connect.run import find_login
 from sturdis.drill import ledger
 from sturdis.drill.cluster.load_pods import LoadPods, PodLoad
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.drill.journal import Journal
-from sturdis.kubernetes import pod as kubernetes_pod
-from sturdis.kubernetes.api import connect
-from sturdis.render import metadata
-from sturdis.target import ClusterRequest
-from sturdis.verify.cluster_target import ClusterTarget
+from sturdis.health.verify.cluster_target import ClusterTarget
+from sturdis.model.render import metadata
+from sturdis.model.target import ClusterRequest
 from tests.cluster.deployments import Deployed
 from tests.support import loads
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.render.metadata import CONFIG_FOLDER
+from sturdis.model.render.metadata import CONFIG_FOLDER
 from tests.cluster import deployments, gitops
 from tests.cluster.applying import Applying
 from tests.cluster.deployments import Deployed

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from sturdis.apply import run
-from sturdis.apply.plan import Step
-from sturdis.target import ClusterRequest
+from sturdis.deploy.apply import run
+from sturdis.deploy.apply.plan import Step
+from sturdis.model.target import ClusterRequest
 from tests.cluster import pods
 from tests.cluster.applying import REDIS, Applying, changed
 from tests.support.servers import wait_until

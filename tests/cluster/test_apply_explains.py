@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from sturdis.kubernetes.troubles import is_restoring
+from sturdis.access.kubernetes.troubles import is_restoring
 from tests.cluster.applying import GIVE_UP, Applying
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 import yaml
 
-from sturdis.render import objects, yamltext
+from sturdis.model.render import objects, yamltext
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.archive import run as archive
-from sturdis.archive import segments
-from sturdis.archive.keys import using_keys
-from sturdis.archive.stores.opening import open_store
+from sturdis.data.archive import run as archive
+from sturdis.data.archive import segments
+from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
-from sturdis.render import metadata
+from sturdis.model.render import metadata
 from tests.cluster import deployments
 from tests.cluster.archiving import SPEC, prove_now
 from tests.cluster.clusters import Cluster

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 import pytest
 
-from sturdis.apply.deployment import Deployment
-from sturdis.apply.facts import Facts
-from sturdis.facts import Login, Unseen
-from sturdis.grow import run
-from sturdis.kubernetes.api import Cluster
-from sturdis.kubernetes.rights import Right
-from sturdis.kubernetes.troubles import DeploymentState
-from sturdis.manifests import Manifest, Ref
-from sturdis.render import objects
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.deploy.apply.deployment import Deployment
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.grow import run
+from sturdis.model.facts import Login, Unseen
+from sturdis.model.manifests import Manifest, Ref
+from sturdis.model.render import objects
 from tests.cluster.applying import changed
 from tests.cluster.growing import Growing
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from sturdis.archive import segments
-from sturdis.archive.stores.opening import open_store
+from sturdis.data.archive import segments
+from sturdis.data.archive.stores.opening import open_store
 from tests.cluster.applying import Applying
 from tests.cluster.deployments import Deployed
 from tests.cluster.diagnosed import SLOW_DISK, doctor

@@ -14,8 +14,8 @@ from tests.cluster import clusters
 from tests.cluster.machine.places import LIMITED
 
 ASK = """
-from sturdis.kubernetes.api import Cluster
-from sturdis.manifests import NAMESPACE, Ref
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.model.manifests import NAMESPACE, Ref
 from sturdis.errors import SturdisError
 try:
     with Cluster({context!r}) as cluster:

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 import redis
 
-from sturdis.spec import load
+from sturdis.model.spec import load
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 from tests.cluster.machine.images import NODE, OLD_REDIS, REDIS, RELEASED_EXPORTER, VALKEY

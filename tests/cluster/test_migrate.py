@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import Service
 
-from sturdis.address import Address, Sentinels, Tls
+from sturdis.access.kubernetes import api
+from sturdis.data.migrate.services import CLOSED
 from sturdis.drill.cluster.load_pods import LOGS, LoadPods, PodLoad
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.drill.journal import Journal
 from sturdis.drill.ledger import Fate
 from sturdis.drill.load import log as load_log
-from sturdis.kubernetes import api
-from sturdis.migrate.services import CLOSED
-from sturdis.target import ClusterRequest
-from sturdis.verify.cluster_target import ClusterTarget
+from sturdis.health.verify.cluster_target import ClusterTarget
+from sturdis.model.address import Address, Sentinels, Tls
+from sturdis.model.target import ClusterRequest
 from tests.cluster import charts, pods
 from tests.cluster.applying import REDIS, Applying
 from tests.support import loads

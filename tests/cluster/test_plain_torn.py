@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from sturdis.render import objects
+from sturdis.model.render import objects
 from tests.cluster.applying import Applying, changed
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.diagnosed import doctor

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.access.kubernetes import streams
+from sturdis.access.kubernetes.api import Cluster as Api
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis.client import Link
 from sturdis.errors import ClusterError
-from sturdis.kubernetes import streams
-from sturdis.kubernetes.api import Cluster as Api
-from sturdis.kubernetes.port_forward import PortForward
-from sturdis.manifests import POD, Ref
-from sturdis.redis.client import Link
-from sturdis.replies import text
+from sturdis.model.address import Address
+from sturdis.model.manifests import POD, Ref
+from sturdis.model.replies import text
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.kubernetes.api import Cluster as Api
-from sturdis.kubernetes.port_forward import PortForward
-from sturdis.manifests import POD, Ref
-from sturdis.redis.client import Link
-from sturdis.render import board
-from sturdis.servers import REDIS_PORT
+from sturdis.access.kubernetes.api import Cluster as Api
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.manifests import POD, Ref
+from sturdis.model.render import board
+from sturdis.model.servers import REDIS_PORT
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import Deployed

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import yaml
 
-from sturdis import manifests
-from sturdis.gitops import tree
-from sturdis.render import objects, operators
-from sturdis.render.objects import Source
-from sturdis.spec import Spec
-from sturdis.spec import file as specfile
+from sturdis.deploy.gitops import tree
+from sturdis.model import manifests
+from sturdis.model.render import objects, operators
+from sturdis.model.render.objects import Source
+from sturdis.model.spec import Spec
+from sturdis.model.spec import file as specfile
 from tests.cluster.clusters import Cluster
 from tests.support import SUPPORT
 from tests.support.servers import wait_until

@@ -12,9 +12,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from sturdis.archive import segments
-from sturdis.archive.stores.opening import open_store
-from sturdis.replies import parse, text
+from sturdis.data.archive import segments
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model.replies import parse, text
 from tests.cluster.archiving import (
     PODS,
     add_jobs,

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.render import objects, yamltext
-from sturdis.spec import file
+from sturdis.model.render import objects, yamltext
+from sturdis.model.spec import file
 from tests.cluster.clusters import Cluster, Shell
 
 pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")

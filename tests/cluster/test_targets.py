@@ -4,12 +4,12 @@ import os
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.kubernetes.api import Cluster as Api
-from sturdis.kubernetes.port_forward import PortForward
-from sturdis.manifests import POD, Ref
-from sturdis.render.redis_conf import STURDIS
-from sturdis.servers import REDIS_PORT
+from sturdis.access.kubernetes.api import Cluster as Api
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.model.address import Address
+from sturdis.model.manifests import POD, Ref
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.servers import REDIS_PORT
 from tests import targets
 from tests.cluster import deployments
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.apply.hand_over import Group
-from sturdis.apply.members import Member
+from sturdis.access.kubernetes.api import connect
+from sturdis.deploy.apply.hand_over import Group
+from sturdis.deploy.apply.members import Member
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.drill.load import log as load_log
-from sturdis.kubernetes.api import connect
-from sturdis.target import ClusterRequest
+from sturdis.model.target import ClusterRequest
 from tests.cluster import gitops
 from tests.cluster.applying import Applying, changed, typed
 from tests.cluster.deployments import Deployed

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.apply.deployment import Deployment
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.deploy.apply.deployment import Deployment
 from sturdis.errors import DataError
-from sturdis.kubernetes.api import Cluster
-from sturdis.servers import Server
+from sturdis.model.servers import Server
 from tests.cluster.applying import Applying, changed
 
 REDIS_7, REDIS_8, VALKEY = "redis:7.0.15", "redis:8.0.2", "valkey/valkey:9.1.2"

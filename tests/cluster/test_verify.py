@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.facts import Unseen
-from sturdis.kubernetes.api import Cluster as Api
-from sturdis.verify import checks, cluster_target
+from sturdis.access.kubernetes.api import Cluster as Api
+from sturdis.health.verify import checks, cluster_target
+from sturdis.model.facts import Unseen
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, POD, Deployed

@@ -16,7 +16,7 @@ from sturdis.drill.faults import FAULTS, files, memory
 from sturdis.drill.ledger import account
 from sturdis.drill.scenario import AllowedLoss, Expectation, Scenario
 from sturdis.drill.verdict import RunResult
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support import drills
 
 DRILLS = scenario_files.shipped()

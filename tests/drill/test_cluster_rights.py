@@ -6,7 +6,7 @@ import pytest
 from sturdis.drill.cluster import target
 from sturdis.drill.fault_options import Kill, NodeCrash, PodDelete
 from sturdis.drill.scenario import LoadSpec, Scenario
-from sturdis.spec import Access, Spec
+from sturdis.model.spec import Access, Spec
 
 pytestmark = pytest.mark.pure
 

@@ -3,8 +3,8 @@
 import pytest
 
 from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT, SERVER_DEFAULTS
-from sturdis.render import redis_conf
-from sturdis.spec import Spec
+from sturdis.model.render import redis_conf
+from sturdis.model.spec import Spec
 from tests.support.running import SERVERS
 from tests.support.servers import LOOPBACK, Server, start_server
 

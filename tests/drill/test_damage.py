@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.aof.resp import EXEC, MULTI
-from sturdis.aof.scan import scan
 from sturdis.drill.faults import rig_fault
+from sturdis.model.aof.resp import EXEC, MULTI
+from sturdis.model.aof.scan import scan
 
 pytestmark = pytest.mark.pure
 

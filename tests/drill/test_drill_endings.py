@@ -15,7 +15,7 @@ from sturdis.drill.run import Notice, PhaseBegun
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.stage import DrillRun, Stage
 from sturdis.errors import DrillError
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.drill.rigs import faulty
 
 pytestmark = pytest.mark.tier("embedded")

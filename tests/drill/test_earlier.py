@@ -13,7 +13,7 @@ from sturdis.cli.drill import run_text
 from sturdis.drill import events, run, undo
 from sturdis.drill.report import StoredReason
 from sturdis.drill.scenario import Expectation, judge_figures
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support.drill_runs import EARLIER
 
 pytestmark = pytest.mark.pure

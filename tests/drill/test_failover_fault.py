@@ -2,13 +2,13 @@
 
 import pytest
 
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options, scenario_files
 from sturdis.drill.events import Intent, Killed, Served
 from sturdis.drill.faults.failover import FailoverFault
 from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.local.target import LocalTarget
-from sturdis.redis.client import Link
 from tests.drill.rigs import faulty
 
 pytestmark = pytest.mark.tier("embedded")

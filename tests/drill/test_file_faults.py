@@ -5,11 +5,11 @@ import uuid
 
 import pytest
 
-from sturdis.aof.resp import Layout, Span
 from sturdis.drill.events import Destroyed, Killed, Served
 from sturdis.drill.fault_options import BitFlip, BitFlips, NulTail, TornTail, VolumeLost
 from sturdis.drill.faults import files
 from sturdis.errors import DataError, DrillError
+from sturdis.model.aof.resp import Layout, Span
 from tests import matrix
 from tests.drill.rigs import faulty, figure
 from tests.support.running import SERVERS, sturdis

@@ -15,7 +15,7 @@ from sturdis.drill.report import Choices, outcome_lines
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.verdict import Outcome
 from sturdis.errors import DrillError
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests import slow_disk, tiers
 from tests.support.running import SERVERS, program, running
 from tests.support.servers import LOOPBACK, start_server

@@ -10,7 +10,7 @@ from sturdis.drill.events import Destroyed, Event, Intent, JobState, Killed
 from sturdis.drill.events import SurveyedJob as Found
 from sturdis.drill.ledger import STALLED_REASON, Account, Fate
 from sturdis.drill.verdict import Outcome, Timing
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support.drills import SURVEYED_AT, acknowledged, done, drill, drills, killed, started
 
 pytestmark = pytest.mark.pure

@@ -7,7 +7,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from sturdis.address import Address, Tls
 from sturdis.drill.events import Acknowledged, Done, FailedOnPurpose, InDoubt, Intent, Rejected
 from sturdis.drill.ledger import Fate, Unpromised
 from sturdis.drill.load import log as load_log
@@ -17,6 +16,7 @@ from sturdis.drill.load import survey
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.load.process import LoadProcess
 from sturdis.errors import DrillError
+from sturdis.model.address import Address, Tls
 from tests import slow_disk
 from tests.support.loads import (
     NODE,

@@ -5,9 +5,9 @@ from collections import Counter
 import msgspec
 import pytest
 
-from sturdis.address import Address
 from sturdis.drill.load import plan as load_plan
 from sturdis.drill.load.plan import JobKind, LoadPlan
+from sturdis.model.address import Address
 
 pytestmark = pytest.mark.pure
 

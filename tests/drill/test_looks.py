@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.address import Address
 from sturdis.drill.local.server import FsyncSample, FsyncWatch
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")

@@ -17,7 +17,7 @@ from sturdis.drill.events import (
 )
 from sturdis.drill.ledger import READ_WITHIN, account
 from sturdis.drill.verdict import Outcome, Timing
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support import drills
 
 pytestmark = pytest.mark.pure

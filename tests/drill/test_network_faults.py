@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.access.redis.client import Link
 from sturdis.drill.events import Acknowledged
 from sturdis.drill.fault_options import ClientStorm, CutConnections, Partition, SlowLink
 from sturdis.drill.faults import network
@@ -19,7 +19,7 @@ from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.local.rig import RigPlan
 from sturdis.drill.local.server import CLOCK
 from sturdis.errors import DrillError, TargetError
-from sturdis.redis.client import Link
+from sturdis.model.address import Address
 from tests.drill.rigs import faulty, figure, rigged
 
 pytestmark = pytest.mark.tier("embedded")

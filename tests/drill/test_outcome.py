@@ -9,7 +9,7 @@ from sturdis.drill import verdict as drill_verdict
 from sturdis.drill.events import Destroyed, Event, Phase, PhaseName, SurveyedJob
 from sturdis.drill.scenario import AllowedLoss, Expectation, Expected
 from sturdis.drill.verdict import RunResult
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support import drills
 
 pytestmark = pytest.mark.pure

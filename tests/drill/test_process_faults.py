@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Destroyed, Killed, PowerCut, Served
 from sturdis.drill.fault_options import Moment
 from sturdis.drill.local.rig import Rig
 from sturdis.errors import SturdisError
-from sturdis.redis.client import Link
 from tests.drill.rigs import faulty
 from tests.support.servers import wait_until
 

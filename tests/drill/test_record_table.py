@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from record import results, tables
 from record.results import Batch
 
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 pytestmark = pytest.mark.pure
 

@@ -12,7 +12,7 @@ from sturdis.drill import report_html
 from sturdis.drill.events import Acknowledged, Done, InDoubt, Phase, PhaseName, Rejected
 from sturdis.drill.ledger import Fate
 from sturdis.drill.report import Choices, Report, StoredReason, StoredRun
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support import drills
 
 pytestmark = pytest.mark.pure

@@ -5,13 +5,13 @@ import socket
 
 import pytest
 
+from sturdis.access.local import ports
 from sturdis.drill import journal as drill_journal
 from sturdis.drill import undo
 from sturdis.drill.journal import Journal
 from sturdis.drill.local import rig as local_rig
 from sturdis.drill.local.rig import Rig, RigPlan
 from sturdis.errors import DataError, DrillError, ServerError, TargetError
-from sturdis.local import ports
 from tests import matrix
 from tests.drill.rigs import rigged
 from tests.support.running import SERVERS

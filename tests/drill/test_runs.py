@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.verify import own_keys
-from sturdis.verify.own_keys import RUN_SECONDS, VerifyRun
+from sturdis.health.verify import own_keys
+from sturdis.health.verify.own_keys import RUN_SECONDS, VerifyRun
 
 pytestmark = pytest.mark.pure
 

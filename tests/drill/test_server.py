@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 
-from sturdis import address as addresses
-from sturdis.address import Address
+from sturdis.access.local import survey
 from sturdis.drill.local import server as local_server
 from sturdis.drill.local.server import LocalServer
 from sturdis.errors import DrillError
-from sturdis.local import survey
+from sturdis.model import address as addresses
+from sturdis.model.address import Address
 from tests.support.running import running
 from tests.support.servers import LOOPBACK, start_server
 

@@ -7,7 +7,7 @@ import pytest
 from sturdis.drill import run
 from sturdis.drill.report import Choices, StoredReason, StoredRun
 from sturdis.errors import UsageError
-from sturdis.report import Verdict, exit_status
+from sturdis.model.report import Verdict, exit_status
 
 pytestmark = pytest.mark.pure
 

@@ -7,7 +7,7 @@ from sturdis.drill import report
 from sturdis.drill.events import Phase, PhaseName
 from sturdis.drill.ledger import account
 from sturdis.drill.report import Choices, StoredReason, StoredRun
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.support import drills
 
 pytestmark = pytest.mark.pure

@@ -5,11 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.access.redis.client import Link
 from sturdis.drill.events import JobState, SurveyedJob
 from sturdis.drill.load import survey
 from sturdis.errors import TargetError
-from sturdis.redis.client import Link
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")

@@ -6,14 +6,14 @@ from contextlib import closing
 
 import pytest
 
-from sturdis.aof import guard
-from sturdis.aof.guard import CutTail
-from sturdis.aof.scan import Tail, scan
+from sturdis.access.local import aof_guard, data_folder
 from sturdis.drill.faults import trials
 from sturdis.drill.faults.files import inside, keeps_later_writes
 from sturdis.drill.faults.trials import Trial
-from sturdis.local import aof_guard, data_folder
-from sturdis.servers import Product
+from sturdis.model.aof import guard
+from sturdis.model.aof.guard import CutTail
+from sturdis.model.aof.scan import Tail, scan
+from sturdis.model.servers import Product
 from tests.drill import torn
 from tests.drill.torn import ByScript
 from tests.support import shells

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from sturdis.access.local import binaries
 from sturdis.drill.fault_options import ServerDowngrade, ServerUpgrade
 from sturdis.drill.faults import trials
 from sturdis.drill.faults.rig_fault import wait_for
 from sturdis.drill.faults.trials import Trial, WrittenFiles
 from sturdis.drill.local.rig import RigPlan
 from sturdis.errors import DrillError
-from sturdis.local import binaries
 from tests import matrix
 from tests.drill.rigs import faulty, figure, rigged
 

@@ -9,9 +9,9 @@ from sturdis.drill.faults import files, trials
 from sturdis.drill.faults.trials import Trial, WrittenFiles
 from sturdis.drill.journal import Journal
 from sturdis.drill.local.rig import Rig, RigPlan
-from sturdis.render import pod_scripts
-from sturdis.render.pod_scripts import ScriptPaths
-from sturdis.spec import Spec
+from sturdis.model.render import pod_scripts
+from sturdis.model.render.pod_scripts import ScriptPaths
+from sturdis.model.spec import Spec
 from tests.support.shells import Shell
 
 

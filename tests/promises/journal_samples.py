@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import bullmq
 import redis
 
-from sturdis.archive.segments import decompress
+from sturdis.data.archive.segments import decompress
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED, Build
 from tests.support import SUPPORT

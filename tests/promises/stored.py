@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from sturdis import formats
+from sturdis.model import formats
 from tests.promises import frozen, jobs, releases
 from tests.promises.today import Today
 

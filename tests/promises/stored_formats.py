@@ -29,123 +29,140 @@ class Format(NamedTuple):
         return {f".{part}": resolve(name) for part, name in self.types.items()}
 
 
-FIRST = "formats:FIRST"
+FIRST = "model.formats:FIRST"
 
 FORMATS = {
     # Backups in both modes
     "backup-marker": Format(
-        "archive.segments archive.stores.key_periods archive.stream.writer.archiver",
-        {"marker": "archive.layout:Marker", "keys": "archive.stores.key_periods:_Marker"},
-        version="archive.stores.key_periods:ENCRYPTED",
+        "data.archive.segments data.archive.stores.key_periods data.archive.stream.writer.archiver",
+        {"marker": "data.archive.layout:Marker", "keys": "data.archive.stores.key_periods:_Marker"},
+        version="data.archive.stores.key_periods:ENCRYPTED",
     ),
-    "backup-lease": Format("archive.lease", "archive.lease:ArchiverRecord"),
-    "backup-proof": Format("archive.segments", "archive.layout:Proof", "archive.layout:VERSION"),
+    "backup-lease": Format("data.archive.lease", "data.archive.lease:ArchiverRecord"),
+    "backup-proof": Format(
+        "data.archive.segments", "data.archive.layout:Proof", "data.archive.layout:VERSION"
+    ),
     # Backups in replication mode
     "backup-stream": Format(
-        "archive.layout archive.stream.loss.shrinkage archive.stream.writer.merging"
-        " archive.stream.writer.session archive.stream.writer.stamps"
-        " archive.stream.writer.succession restore.snapshot",
-        {"segment": "archive.layout:SegmentHead", "snapshot": "archive.layout:SnapshotRecord"},
-        version="archive.layout:VERSION",
+        "data.archive.layout data.archive.stream.loss.shrinkage data.archive.stream.writer.merging"
+        " data.archive.stream.writer.session data.archive.stream.writer.stamps"
+        " data.archive.stream.writer.succession data.restore.snapshot",
+        {
+            "segment": "data.archive.layout:SegmentHead",
+            "snapshot": "data.archive.layout:SnapshotRecord",
+        },
+        version="data.archive.layout:VERSION",
         written=written_shapes.stream_object_names,
     ),
-    "backup-damage": Format("archive.stream.damage", "archive.stream.damage:Damage"),
+    "backup-damage": Format("data.archive.stream.damage", "data.archive.stream.damage:Damage"),
     "backup-lost-jobs": Format(
-        "archive.stream.loss.review",
-        "archive.stream.loss.review:Review",
-        version="archive.stream.loss.review:WITH_DELETIONS",
+        "data.archive.stream.loss.review",
+        "data.archive.stream.loss.review:Review",
+        version="data.archive.stream.loss.review:WITH_DELETIONS",
     ),
     "backup-accident-index": Format(
-        "archive.stream.loss.accident_index", "archive.stream.loss.accident_index:Part"
+        "data.archive.stream.loss.accident_index", "data.archive.stream.loss.accident_index:Part"
     ),
     # Backups in export mode
     "backup-exports": Format(
-        "archive.exports.inventory archive.exports.ledger.accidents archive.exports.records"
-        " archive.exports.storage",
-        "archive.exports.records:Record",
+        "data.archive.exports.inventory data.archive.exports.ledger.accidents"
+        " data.archive.exports.records data.archive.exports.storage",
+        "data.archive.exports.records:Record",
         written=written_shapes.export_object_names,
     ),
     "journal": Format(
-        "archive.exports.journal.segments",
+        "data.archive.exports.journal.segments",
         {
-            "header": "archive.exports.journal.segments:Header",
-            "block": "archive.exports.journal.segments:Block",
+            "header": "data.archive.exports.journal.segments:Header",
+            "block": "data.archive.exports.journal.segments:Block",
         },
-        version="archive.exports.journal.segments:VERSION",
+        version="data.archive.exports.journal.segments:VERSION",
         written=written_shapes.journal_object_names,
     ),
     # Jobs and queues
     "export-file": Format(
-        "jobs.export_format queues.undo_file",
+        "access.bullmq.export_format queues.undo_file",
         {
-            "header": "jobs.export_format:Header",
-            "end": "jobs.export_format:End",
-            "queue": "jobs.export_format:QueueLine",
-            "scheduler": "jobs.export_format:SchedulerLine",
-            "key": "jobs.export_format:KeyLine",
-            "job": "jobs.export_format:JobLine",
-            "kept": "jobs.export_format:KeptLine",
-            "fix": "jobs.export_format:FixLine",
+            "header": "access.bullmq.export_format:Header",
+            "end": "access.bullmq.export_format:End",
+            "queue": "access.bullmq.export_format:QueueLine",
+            "scheduler": "access.bullmq.export_format:SchedulerLine",
+            "key": "access.bullmq.export_format:KeyLine",
+            "job": "access.bullmq.export_format:JobLine",
+            "kept": "access.bullmq.export_format:KeptLine",
+            "fix": "access.bullmq.export_format:FixLine",
         },
-        version="jobs.export_format:WHOLE_FORMAT",
+        version="access.bullmq.export_format:WHOLE_FORMAT",
         written=written_shapes.export_lines,
     ),
-    "pause-note": Format("bullmq.queues jobs.pausing", "bullmq.queues:Pause", FIRST),
-    "removal-record": Format("jobs.history", written=written_shapes.removal_record),
+    "pause-note": Format(
+        "model.bullmq.queues access.bullmq.pausing", "model.bullmq.queues:Pause", FIRST
+    ),
+    "removal-record": Format("access.bullmq.history", written=written_shapes.removal_record),
     "queues.log": Format("queues.log", written=written_shapes.queue_log),
     "new-ids": Format("queues.restore", written=written_shapes.new_ids),
     # watch
-    "activity.json": Format("watch.observer", "watch.observer:Stored"),
-    "state.json": Format("watch.state", "watch.state:State"),
-    "silence.json": Format("watch.silence", "watch.silence:_Silence"),
+    "activity.json": Format("health.watch.observer", "health.watch.observer:Stored"),
+    "state.json": Format("health.watch.state", "health.watch.state:State"),
+    "silence.json": Format("health.watch.silence", "health.watch.silence:_Silence"),
     "history.db": Format(
-        "watch.history", {"notice": "watch.notices:Notice"}, written=written_shapes.watch_history
+        "health.watch.history",
+        {"notice": "health.watch.notices:Notice"},
+        written=written_shapes.watch_history,
     ),
     # Data directories and the user's state directory
-    "server.json": Format("copy.folder local.data_folder servers", "servers:ServerRecord"),
-    "sturdis.lock": Format("local.data_folder", "local.data_folder:Holder"),
-    "sentinel.json": Format("up.sentinel.layout", "up.sentinel.layout:Parts"),
-    "replication-stamp": Format("aof.stamp", written=written_shapes.replication_stamp),
-    "repair-marker": Format("repair.folder repair.markers", "repair.markers:Marker"),
-    "copy-note": Format("copy.server", "copy.server:_StoredNote"),
-    "local-server": Format("local.running target", "target:RunningUp"),
-    "known-backup": Format("local.archives", "local.archives:KnownArchive"),
-    "server-binary": Format("local.programs", "local.programs:_Entry"),
+    "server.json": Format(
+        "data.copy.folder access.local.data_folder model.servers", "model.servers:ServerRecord"
+    ),
+    "sturdis.lock": Format("access.local.data_folder", "access.local.data_folder:Holder"),
+    "sentinel.json": Format("deploy.up.sentinel.layout", "deploy.up.sentinel.layout:Parts"),
+    "replication-stamp": Format("model.aof.stamp", written=written_shapes.replication_stamp),
+    "repair-marker": Format("data.repair.folder data.repair.markers", "data.repair.markers:Marker"),
+    "copy-note": Format("data.copy.server", "data.copy.server:_StoredNote"),
+    "local-server": Format("access.local.running model.target", "model.target:RunningUp"),
+    "known-backup": Format("access.local.archives", "access.local.archives:KnownArchive"),
+    "server-binary": Format("access.local.programs", "access.local.programs:_Entry"),
     # Drills
-    "drill-scenario": Format("spec.document", "drill.scenario:Scenario", FIRST),
+    "drill-scenario": Format("model.spec.document", "drill.scenario:Scenario", FIRST),
     "drill-run": Format("drill.report drill.store", "drill.report:StoredRun"),
     "drill-survey": Format("drill.store", "drill.events:Survey"),
     "drill-events": Format("drill.events drill.load.log", "drill.events:Event", FIRST),
     "drill-undo": Format("drill.journal drill.undo", "drill.undo:Entry", FIRST),
     # Deployments and migrations
-    "sturdis.yaml": Format("spec.document spec.environments", "spec:Spec", FIRST),
-    "rendered.sha256": Format("gitops.run gitops.tree", written=written_shapes.tree_checksums),
-    "helm-record": Format("gitops.chart kubernetes.helm", "kubernetes.helm:Installed", FIRST),
-    "migration-marker": Format("migrate.plan migrate.server", "migrate.plan:Note"),
-    "migration-service": Format("migrate.services", written=written_shapes.former_service),
+    "sturdis.yaml": Format("model.spec.document model.spec.environments", "model.spec:Spec", FIRST),
+    "rendered.sha256": Format(
+        "deploy.gitops.run deploy.gitops.tree", written=written_shapes.tree_checksums
+    ),
+    "helm-record": Format(
+        "deploy.gitops.chart access.kubernetes.helm", "access.kubernetes.helm:Installed", FIRST
+    ),
+    "migration-marker": Format("data.migrate.plan data.migrate.server", "data.migrate.plan:Note"),
+    "migration-service": Format("data.migrate.services", written=written_shapes.former_service),
 }
 
 NOT_STORED = {
     "output for people or other programs": """
-        bullmq.connection cli.queues.job cli.shared.output cli.spec render.board render.dashboard
-        spec.schema spec.show verify.checks.lost_node watch.delivery watch.message""",
+        cli.queues.job cli.shared.output cli.spec health.verify.checks.lost_node
+        health.watch.delivery health.watch.message model.bullmq.connection model.render.board
+        model.render.dashboard model.spec.schema model.spec.show""",
     "requests to Kubernetes, Redis or a child process": """
-        drill.load.process kubernetes.api kubernetes.credentials kubernetes.session queues.board
-        restore.maintenance verify.redis_target""",
+        access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
+        data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
-        archive.exports.ledger.book archive.stores.contract archive.stores.store
-        archive.stream.loss.census archive.stream.loss.expiries bullmq.events doctor.logs.consoles
-        jobs.spill queues.data_filter restore.transfer spec.overrides""",
+        access.bullmq.spill data.archive.exports.ledger.book data.archive.stores.contract
+        data.archive.stores.store data.archive.stream.loss.census
+        data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles
+        model.bullmq.events model.spec.overrides queues.data_filter""",
     "data in BullMQ's or Redis' own format": """
-        bullmq.schedulers jobs.restore.conflicts local.aof_guard""",
-    "the position of a kept copy, which is three numbers that its sample covers": "local.kept",
-    "helpers that write for other modules": "formats local.files",
+        access.bullmq.restore.conflicts access.local.aof_guard model.bullmq.schedulers""",
+    "the position of a kept copy, three numbers that its sample covers": "access.local.kept",
+    "helpers that write for other modules": "model.formats access.local.files",
 }
 """The modules that encode or write data, but have no stored format, by the reason."""
 
 PARTIAL_TYPES = (
-    "formats:_Versioned",  # only the version of any format
-    "jobs.export_format:_Version",  # the first look at a line, which then gets its full type
+    "model.formats:_Versioned",  # only the version of any format
+    "access.bullmq.export_format:_Version",  # the first look at a line, before its type is known
 )
 """Types that decode only a part of a format that is listed above."""
 

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from sturdis import address, former, wiring
-from sturdis.bullmq import events
-from sturdis.bullmq.queues import Queue
+from sturdis import former, wiring
+from sturdis.access.redis.client import Link, ask
 from sturdis.errors import UsageError
-from sturdis.redis.client import Link, ask
-from sturdis.report import Verdict
-from sturdis.spec import Spec
+from sturdis.model import address
+from sturdis.model.bullmq import events
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Verdict
+from sturdis.model.spec import Spec
 from tests.promises import python_api, releases
 from tests.promises.build import EMBEDDED
 from tests.promises.today import Today

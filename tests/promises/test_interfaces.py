@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from sturdis.doctor.diagnosis import FORMER_IDS
+from sturdis.health.doctor.diagnosis import FORMER_IDS
 from tests.documents import ROOT
 from tests.promises import command_line, names, python_api, releases, tour
 from tests.promises.today import Today

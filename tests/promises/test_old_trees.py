@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from sturdis.apply import plan
+from sturdis.deploy.apply import plan
+from sturdis.deploy.gitops import tree
 from sturdis.errors import FormatError
-from sturdis.gitops import tree
-from sturdis.manifests import ref_of
-from sturdis.render.narrowing import narrowing_warnings
-from sturdis.spec import Access, Spec
+from sturdis.model.manifests import ref_of
+from sturdis.model.render.narrowing import narrowing_warnings
+from sturdis.model.spec import Access, Spec
 from tests.promises import releases
 from tests.promises.today import Today
 from tests.support.cluster_objects import running

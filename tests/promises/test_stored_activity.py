@@ -7,15 +7,15 @@ from contextlib import closing
 import pytest
 import redis
 
-from sturdis import formats
-from sturdis.archive.exports.journal import segments
-from sturdis.archive.exports.records import Record
-from sturdis.archive.lease import ArchiverRecord
-from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.target import RunningUp
-from sturdis.watch.history import History
-from sturdis.watch.observer import Stored
-from sturdis.watch.state import State
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.lease import ArchiverRecord
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.health.watch.history import History
+from sturdis.health.watch.observer import Stored
+from sturdis.health.watch.state import State
+from sturdis.model import formats
+from sturdis.model.target import RunningUp
 from tests.promises import jobs
 from tests.promises.activity_samples import FLOW_QUEUE, REMOVAL_RECORD
 from tests.promises.build import EMBEDDED

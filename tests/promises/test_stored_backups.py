@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.archive.stream.loss import accident_index
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stream.loss import accident_index
 from tests.promises import jobs
 from tests.promises.backup_samples import KEYS
 from tests.promises.build import EMBEDDED

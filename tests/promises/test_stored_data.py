@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import redis
 
-from sturdis.migrate.plan import Note
+from sturdis.data.migrate.plan import Note
 from tests.promises import compose, frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
 from tests.promises.stored import having, missing, of_jobs

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from sturdis import formats
-from sturdis.archive.exports.journal import segments
-from sturdis.archive.exports.records import Record
-from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.archive.stream.loss import review
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stream.loss import review
+from sturdis.model import formats
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED
 from tests.promises.journal_samples import BULL_QUEUE, json_lines

@@ -5,12 +5,12 @@ import json
 import msgspec
 import redis
 
-from sturdis import formats
-from sturdis.watch import silence
-from sturdis.watch.delivery import Destination
-from sturdis.watch.history import History
-from sturdis.watch.observer import Stored
-from sturdis.watch.state import State
+from sturdis.health.watch import silence
+from sturdis.health.watch.delivery import Destination
+from sturdis.health.watch.history import History
+from sturdis.health.watch.observer import Stored
+from sturdis.health.watch.state import State
+from sturdis.model import formats
 from tests.promises.build import EMBEDDED
 from tests.promises.stored import having, missing
 from tests.support.servers import wait_until

@@ -7,15 +7,15 @@ from contextlib import closing
 
 import redis
 
-from sturdis.aof import stamp
-from sturdis.archive import layout
-from sturdis.archive.exports import records
-from sturdis.archive.exports.journal import segments
-from sturdis.bullmq.queues import Queue
-from sturdis.gitops import tree
-from sturdis.manifests import SERVICE, Ref
-from sturdis.migrate import services
-from sturdis.watch.history import History
+from sturdis.data.archive import layout
+from sturdis.data.archive.exports import records
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.migrate import services
+from sturdis.deploy.gitops import tree
+from sturdis.health.watch.history import History
+from sturdis.model.aof import stamp
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.manifests import SERVICE, Ref
 from tests.promises import jobs, tour
 from tests.promises.build import EMBEDDED
 from tests.promises.shapes import VERSION

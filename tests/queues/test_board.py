@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.local import binaries
+from sturdis.access.local import binaries
 from sturdis.queues import board
 from tests.support import browser, preloaded
 from tests.support.clusters import clustered, owner

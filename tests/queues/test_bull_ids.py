@@ -6,15 +6,15 @@ from contextlib import closing
 
 import pytest
 
-from sturdis.archive.exports import taking
-from sturdis.archive.stores.opening import open_store
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs import lists
-from sturdis.metrics.source import MetricsSource
+from sturdis.access.bullmq import lists
+from sturdis.access.bullmq import queues as server_queues
+from sturdis.access.metrics.source import MetricsSource
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.check import run as check
 from sturdis.queues.export_run import export
-from sturdis.reach.server import at_address
-from sturdis.redis import queues as server_queues
 from tests import tiers
 from tests.support import SUPPORT, empty_server
 from tests.support.queue_exports import queues

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from sturdis.address import Address, parse
-from sturdis.bullmq.queues import Pause, Queue
-from sturdis.jobs import lists, pausing, reader, releases
+from sturdis.access.bullmq import lists, pausing, reader, releases
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address, parse
+from sturdis.model.bullmq.queues import Pause, Queue
+from sturdis.model.replies import count, texts
 from sturdis.queues import changes, clean, find, restore
 from sturdis.queues.changes import Action
 from sturdis.queues.find import Search
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import count, texts
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.queue_changes import put_back, state

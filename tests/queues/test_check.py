@@ -4,15 +4,15 @@ import json
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue
-from sturdis.local.clock import now_ms
+from sturdis.access.bullmq import flows, schedulers
+from sturdis.access.local.clock import now_ms
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
 from sturdis.queues.repair.plan import Choices
-from sturdis.redis import flows, schedulers
-from sturdis.redis.client import Link
 from tests.support import empty_server
 from tests.support.healthy import false_alarms
 from tests.support.queue_exports import contents

@@ -7,15 +7,15 @@ from collections import Counter
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.archive.exports import taking
-from sturdis.archive.stores.opening import open_store
-from sturdis.bullmq.queues import Queue
+from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import OutputError
-from sturdis.jobs.lists import ListWalk
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.export_run import export
-from sturdis.reach.server import at_address
-from sturdis.redis.client import Link, RefusedError
 from tests import tiers
 from tests.support import SUPPORT, empty_server
 from tests.support.queue_exports import add, contents, put_back, queues

@@ -5,13 +5,13 @@ from itertools import count
 
 import pytest
 
-from sturdis.address import Address, parse
-from sturdis.bullmq.keys import is_marker
+from sturdis.access.redis.client import Link
 from sturdis.errors import TargetError
+from sturdis.model.address import Address, parse
+from sturdis.model.bullmq.keys import is_marker
+from sturdis.model.replies import texts
 from sturdis.queues import changes
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import texts
 from tests.support import dragonfly
 from tests.support.failing_link import FailingLink
 from tests.support.queue_changes import QUEUE, change, put_back

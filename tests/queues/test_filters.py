@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from sturdis.bullmq import dialects
-from sturdis.bullmq.dialects import Traces
+from sturdis.access.bullmq.reader import Job
 from sturdis.errors import UsageError
-from sturdis.jobs.reader import Job
+from sturdis.model.bullmq import dialects
+from sturdis.model.bullmq.dialects import Traces
 from sturdis.queues import table, where
 from sturdis.queues.data_filter import UnevaluableError, data_filter
 from sturdis.queues.find import Search

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from sturdis.bullmq.queues import PAUSE_FIELD, paused_by
+from sturdis.model.bullmq.queues import PAUSE_FIELD, paused_by
 from sturdis.queues import log
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server

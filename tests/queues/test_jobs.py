@@ -8,15 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.bullmq.queues import Queue
-from sturdis.doctor.observe import history as observe_history
-from sturdis.jobs import discovery, lists
+from sturdis.access.bullmq import discovery, lists, queues
+from sturdis.access.redis.client import Link
+from sturdis.health.doctor.observe import history as observe_history
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import change_rules, changes
 from sturdis.queues.find import Search
 from sturdis.queues.undo_file import Export
-from sturdis.redis import queues
-from sturdis.redis.client import Link
 from tests import tiers
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server

@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from sturdis.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
 from sturdis.queues.check import run as check
 from sturdis.queues.export_run import export
 from sturdis.queues.repair.plan import Choices

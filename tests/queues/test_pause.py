@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from sturdis.bullmq.queues import Queue
+from sturdis.data.restore.jobs import readied
+from sturdis.data.restore.run import every_snapshot
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import change_rules
-from sturdis.restore.jobs import readied
-from sturdis.restore.run import every_snapshot
 from tests.support import empty_server
 from tests.support.queue_exports import add, queues
 

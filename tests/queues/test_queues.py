@@ -4,12 +4,12 @@ import shlex
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.facts import KeySample, Unseen
-from sturdis.redis import keyspace
-from sturdis.redis.client import Link
-from sturdis.redis.search import search_queues
-from sturdis.verify.redis_target import RedisTarget
+from sturdis.access.bullmq.search import search_queues
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.model.address import Address
+from sturdis.model.facts import KeySample, Unseen
 from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.servers import LOOPBACK, Server, start_server
 

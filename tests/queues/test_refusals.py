@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.bullmq.keys import is_marker
-from sturdis.bullmq.queues import Pause
+from sturdis.access.bullmq import pausing, scripts
+from sturdis.access.redis.client import Link
 from sturdis.errors import TargetError
-from sturdis.jobs import pausing, scripts
+from sturdis.model.address import Address
+from sturdis.model.bullmq.keys import is_marker
+from sturdis.model.bullmq.queues import Pause
+from sturdis.model.replies import texts
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import texts
 from tests.support.queue_changes import QUEUE, change, put_back, state
 from tests.support.running import SERVERS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue
-from sturdis.local.clock import now_ms
+from sturdis.access.bullmq import schedulers
+from sturdis.access.local.clock import now_ms
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import detail
 from sturdis.queues.check import run as check
 from sturdis.queues.repair.plan import Choices
-from sturdis.redis import schedulers
 from tests.support import empty_server
 from tests.support.queue_exports import contents
 from tests.support.queue_repairs import QUICK, add, fix, found, node, queues, undo

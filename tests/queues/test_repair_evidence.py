@@ -5,14 +5,14 @@ import shlex
 
 import pytest
 
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs.export_format import FixLine, decode
-from sturdis.jobs.restore.destination import Destination
-from sturdis.local.clock import now_ms
+from sturdis.access.bullmq import schedulers
+from sturdis.access.bullmq.export_format import FixLine, decode
+from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.local.clock import now_ms
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.repair import undo as repair_undo
 from sturdis.queues.repair.plan import Choices
-from sturdis.redis import schedulers
 from tests.support import empty_server
 from tests.support.queue_exports import contents
 from tests.support.queue_repairs import add, fix, found, queues, undo

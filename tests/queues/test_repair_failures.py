@@ -7,13 +7,13 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.plan import Choices
 from sturdis.queues.repair.run import repair
 from sturdis.queues.undo_file import Export
-from sturdis.redis.masters import Masters
 from tests.support import empty_server
 from tests.support.failing_link import FailingLink
 from tests.support.queue_exports import contents

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.jobs.reader import Job
+from sturdis.access.bullmq.reader import Job
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
 from sturdis.queues import restore
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
 from tests.support.queue_exports import (
     FIELDS,
     QUEUE,

@@ -4,10 +4,10 @@ from base64 import b64encode
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.local import binaries
-from sturdis.redis.client import Link
-from sturdis.redis.search import search_queues
+from sturdis.access.bullmq.search import search_queues
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
 from tests.support.clusters import clustered, owner
 from tests.support.queue_samples import CACHE, add_cache, add_queue
 from tests.support.servers import LOOPBACK, Server, start_server

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from bullmq import Queue, Worker
 
-from sturdis import address
-from sturdis.redis.client import Link
+from sturdis.access.redis.client import Link
+from sturdis.model import address
 from tests.support.clusters import clustered
 from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.running import SERVERS, error_code, sturdis

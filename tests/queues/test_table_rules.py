@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.bullmq.queues import Queue, QueueFigures
+from sturdis.model.bullmq.queues import Queue, QueueFigures
 from sturdis.queues import detail, table
 from sturdis.queues.table import Sight
 

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.bullmq.queues import Queue
-from sturdis.local import binaries
+from sturdis.access.local import binaries
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import text
+from sturdis.model.slots import slot_of
 from sturdis.queues import clean, run
-from sturdis.reach.server import at_address
-from sturdis.redis.client import Link
-from sturdis.replies import text
-from sturdis.slots import slot_of
 from tests.support.clusters import clustered, owner
 from tests.support.failovers import replicated, watched
 from tests.support.queue_samples import add_cache, add_queue

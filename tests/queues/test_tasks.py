@@ -13,11 +13,11 @@ import pytest
 from bullmq import Queue, Worker
 from redis.exceptions import OutOfMemoryError
 
-from sturdis.address import Address
-from sturdis.bullmq.queues import named
-from sturdis.jobs.reader import READ_BYTES, read_fields
+from sturdis.access.bullmq.reader import READ_BYTES, read_fields
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import named
 from sturdis.queues import restore
-from sturdis.redis.client import Link
 from tests.support import preloaded
 from tests.support.running import SERVERS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until

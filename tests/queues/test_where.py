@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sturdis.access.bullmq.reader import Job
 from sturdis.errors import UsageError
-from sturdis.jobs.reader import Job
 from sturdis.queues import where
 
 pytestmark = [pytest.mark.pure, pytest.mark.tier("cel")]
@@ -108,7 +108,7 @@ def test_conditions_have_bounded_time_and_memory():
 import sys
 from sturdis.errors import UsageError
 from sturdis.queues import where
-from sturdis.jobs.reader import Job
+from sturdis.access.bullmq.reader import Job
 large = b'{"tags": [' + b'"a",' * 20_000 + b'"b"]}'
 job = Job(b"7", {b"data": large, b"failedReason": b"ab" * 20_000})
 for expression in sys.argv[1:]:

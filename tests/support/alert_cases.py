@@ -6,7 +6,7 @@ Values are written as promtool reads them, one every 30 s: `1x9` is ten times 1,
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from sturdis.spec import Monitoring, Spec
+from sturdis.model.spec import Monitoring, Spec
 
 QUEUES = ("mails", 'we ird,="%\\$(A)\nü')
 SPEC = Spec(monitoring=Monitoring(queues=QUEUES))

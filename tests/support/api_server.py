@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from sturdis.manifests import Manifest
+from sturdis.model.manifests import Manifest
 
 GROUPS = {
     "/api/v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Service"),

@@ -4,7 +4,7 @@ import itertools
 
 from hypothesis import strategies as st
 
-from sturdis.aof import resp
+from sturdis.model.aof import resp
 
 PAYLOADS = st.one_of(
     st.binary(max_size=70),

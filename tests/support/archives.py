@@ -7,22 +7,22 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from sturdis import liveness
-from sturdis.address import Address
-from sturdis.archive import run as archive
-from sturdis.archive import segments
-from sturdis.archive.layout import Place, SegmentHead, SegmentObject
-from sturdis.archive.notices import MaintenanceFailed, Notice, Stored
-from sturdis.archive.stores.store import Store
-from sturdis.archive.stream import wire
-from sturdis.archive.stream.writer import succession
-from sturdis.archive.stream.writer.archiver import Archiver
-from sturdis.archive.stream.writer.merging import Merging
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import run as archive
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Place, SegmentHead, SegmentObject
+from sturdis.data.archive.notices import MaintenanceFailed, Notice, Stored
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer.archiver import Archiver
+from sturdis.data.archive.stream.writer.merging import Merging
+from sturdis.data.restore import plan, run
+from sturdis.data.restore.run import Restored, RestoreRequest
 from sturdis.errors import SturdisError
-from sturdis.local import clock
-from sturdis.redis.client import Link
-from sturdis.restore import plan, run
-from sturdis.restore.run import Restored, RestoreRequest
+from sturdis.model import liveness
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 SETTINGS = ("--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0")

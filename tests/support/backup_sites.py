@@ -6,15 +6,15 @@ import shutil
 import subprocess
 from contextlib import contextmanager
 
-from sturdis.archive import run, segments
-from sturdis.archive.exports import inventory, storage, taking
-from sturdis.archive.notices import Followed
-from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream.loss import shrinkage
-from sturdis.bullmq.events import order
-from sturdis.bullmq.queues import Queue
-from sturdis.local import clock
-from sturdis.reach.server import at_address
+from sturdis.access.local import clock
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive import run, segments
+from sturdis.data.archive.exports import inventory, storage, taking
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.archives import SETTINGS, archiving, wait_until_stored

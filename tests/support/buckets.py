@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from email.utils import formatdate
 from pathlib import Path
 
-from sturdis.local import ports
+from sturdis.access.local import ports
 from tests.matrix import CACHE
 from tests.support.servers import LOOPBACK, wait_until
 

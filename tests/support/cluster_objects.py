@@ -3,13 +3,13 @@
 import copy
 from typing import Any
 
-from sturdis.apply import plan
-from sturdis.apply.facts import Facts
-from sturdis.apply.plan import Step
-from sturdis.commands import Commands
-from sturdis.manifests import NAMESPACE, Manifest, ref_of
-from sturdis.render import metadata, objects
-from sturdis.spec import Spec
+from sturdis.deploy.apply import plan
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.plan import Step
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import NAMESPACE, Manifest, ref_of
+from sturdis.model.render import metadata, objects
+from sturdis.model.spec import Spec
 
 COMMANDS = Commands(context="test", namespace="redis", spec_namespace="redis")
 KUBECTL = COMMANDS.kubectl()

@@ -4,10 +4,10 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from sturdis import slots
-from sturdis.local import ports
-from sturdis.replies import text
-from sturdis.slots import SLOTS
+from sturdis.access.local import ports
+from sturdis.model import slots
+from sturdis.model.replies import text
+from sturdis.model.slots import SLOTS
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 WELL = ("--appendonly", "yes", "--maxmemory", "64mb")

@@ -1,8 +1,8 @@
 """The data of a server, in a form that is the same on every release."""
 
-from sturdis.address import Address
-from sturdis.migrate.copying import fields_of
-from sturdis.redis.client import Link
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate.copying import fields_of
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, Server
 
 DATABASES = range(3)

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.archive.stores.store import Store
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.store import Store
 
 
 class CountingStore:

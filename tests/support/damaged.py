@@ -4,10 +4,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from sturdis.repair import run
-from sturdis.repair.plan import Repaired
-from tests.repair import guarding
-from tests.repair.mails import SELECT, add, complete, fetch
+from sturdis.data.repair import run
+from sturdis.data.repair.plan import Repaired
+from tests.data.repair import guarding
+from tests.data.repair.mails import SELECT, add, complete, fetch
 from tests.support.running import sturdis
 from tests.support.servers import start_server
 

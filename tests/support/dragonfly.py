@@ -23,8 +23,8 @@ from pathlib import Path
 
 import hiredis
 
-from sturdis import replies
-from sturdis.redis.client import packed
+from sturdis.access.redis.client import packed
+from sturdis.model import replies
 from tests.support.servers import LOOPBACK, Server, start_server
 
 PLAIN, EMULATED, UNDECLARED = "no flags", "--lock_on_hashtags", "allow-undeclared-keys"

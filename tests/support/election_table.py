@@ -1,7 +1,7 @@
 """The cases that both the Python election and the pod scripts must decide alike."""
 
-from sturdis.aof.election import Holding
-from sturdis.aof.stamp import Stamp
+from sturdis.model.aof.election import Holding
+from sturdis.model.aof.stamp import Stamp
 
 
 def line(state="whole", term=5, sequence=9, after=0, exact=1, written=0):  # noqa: PLR0917  the fields

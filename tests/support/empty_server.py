@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.address import Address
-from sturdis.redis.client import Link
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, start_server
 
 

@@ -11,8 +11,8 @@ from bullmq import Queue
 from msgspec.structs import replace
 
 from sturdis.cli.doctor import diagnoses
-from sturdis.doctor import run
-from sturdis.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from tests.support.faults import url_of
 from tests.support.servers import Server
 

@@ -4,10 +4,10 @@ import json
 import subprocess
 from contextlib import contextmanager
 
-from sturdis.archive.exports import storage, taking
-from sturdis.archive.stores.opening import open_store
-from sturdis.local import clock
-from sturdis.reach.server import at_address
+from sturdis.access.local import clock
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports import storage, taking
+from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import sturdis

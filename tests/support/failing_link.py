@@ -1,8 +1,8 @@
 """A connection on which one command of a Lua script fails."""
 
-from sturdis.address import Address
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply
 from tests.support.servers import LOOPBACK
 
 FAILING = """

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis.local import binaries
-from sturdis.replies import texts
+from sturdis.access.local import binaries
+from sturdis.model.replies import texts
 from tests.support.running import program
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 

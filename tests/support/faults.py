@@ -14,10 +14,10 @@ from threading import Event
 
 from bullmq import Queue
 
-from sturdis.address import Address
-from sturdis.archive.stream.primary import Primary
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.stream.primary import Primary
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply
 from tests.support.alert_cases import QUEUES
 from tests.support.servers import LOOPBACK, Server, wait_until
 

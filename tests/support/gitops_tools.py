@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from sturdis.gitops import tree
+from sturdis.deploy.gitops import tree
 from tests import tiers
 
 ENVIRONMENTS_DIFFER = """\

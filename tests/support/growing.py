@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sturdis.apply.facts import Facts
-from sturdis.apply.plan import Action
-from sturdis.facts import Login, Unseen
-from sturdis.grow import plan
-from sturdis.grow.plan import GrowPlan
-from sturdis.kubernetes.rights import Right
-from sturdis.kubernetes.troubles import DeploymentState
-from sturdis.manifests import STATEFUL_SET, Manifest, Ref
-from sturdis.render import metadata
-from sturdis.spec import Spec, Storage
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.plan import Action
+from sturdis.deploy.grow import plan
+from sturdis.deploy.grow.plan import GrowPlan
+from sturdis.model.facts import Login, Unseen
+from sturdis.model.manifests import STATEFUL_SET, Manifest, Ref
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec, Storage
 from tests.support.cluster_objects import pod, rendered, running
 
 NEVER = 1_000_000

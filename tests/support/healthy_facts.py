@@ -4,9 +4,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.commands import PLAIN
-from sturdis.facts import (
+from sturdis.health.verify import checks
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import (
     Features,
     JobRun,
     KeySample,
@@ -16,9 +17,8 @@ from sturdis.facts import (
     Scrape,
     ServerFacts,
 )
-from sturdis.report import Finding, Verdict
-from sturdis.spec import Spec
-from sturdis.verify import checks
+from sturdis.model.report import Finding, Verdict
+from sturdis.model.spec import Spec
 
 GIB = 2**30
 

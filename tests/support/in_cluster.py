@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sturdis.facts import ClusterFacts, PingFromPod, ServerFacts
-from sturdis.manifests import Kind, Manifest, Ref, ref_of
-from sturdis.render.objects import ClusterDeployment, place
-from sturdis.spec import Spec
+from sturdis.model.facts import ClusterFacts, PingFromPod, ServerFacts
+from sturdis.model.manifests import Kind, Manifest, Ref, ref_of
+from sturdis.model.render.objects import ClusterDeployment, place
+from sturdis.model.spec import Spec
 from tests.support.cluster_objects import COMMANDS
 from tests.support.healthy_facts import CONFIG, HEALTHY
 

@@ -6,11 +6,11 @@ import threading
 from contextlib import contextmanager
 from queue import SimpleQueue
 
-from sturdis.archive.exports import inventory, storage
-from sturdis.archive.exports.journal import segments
-from sturdis.archive.exports.run import Exported, Exporter
-from sturdis.archive.stores.opening import open_store
-from sturdis.reach.server import at_address
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports import inventory, storage
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.run import Exported, Exporter
+from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import sturdis

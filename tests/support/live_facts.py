@@ -4,13 +4,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sturdis.bullmq.queues import MemoryShare, Queue
-from sturdis.doctor import run
-from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import Client, DiskSample, QueueSample, QueueSamples, ServerActivity
-from sturdis.doctor.judge.server import RunningServer
-from sturdis.facts import NOT_TRIED, NotVisible
-from sturdis.spec import Spec
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import (
+    Client,
+    DiskSample,
+    QueueSample,
+    QueueSamples,
+    ServerActivity,
+)
+from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.facts import NOT_TRIED, NotVisible
+from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
 
 MAILS = Queue("bull", "mails")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.address import Address
+from sturdis.access.redis.client import Link
 from sturdis.drill import ledger
 from sturdis.drill.events import Event, InDoubt, Rejected
 from sturdis.drill.ledger import Account
@@ -15,7 +15,7 @@ from sturdis.drill.load import log, survey
 from sturdis.drill.load import process as load_process
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import LoadProcess
-from sturdis.redis.client import Link
+from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, Server, wait_until
 from tests.tiers import ROOT
 

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from sturdis.address import Address
-from sturdis.migrate import run
-from sturdis.migrate.plan import Goal
-from sturdis.migrate.run import Moved
-from sturdis.migrate.server import MovingServer
-from sturdis.redis.client import Link
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate import run
+from sturdis.data.migrate.plan import Goal
+from sturdis.data.migrate.run import Moved
+from sturdis.data.migrate.server import MovingServer
+from sturdis.model.address import Address
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from sturdis.migrate import plan
-from sturdis.migrate.plan import Act, Goal, Note, Pair, Role, Side, Standing, Step
+from sturdis.data.migrate import plan
+from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side, Standing, Step
 
 NEVER = 1_000_000
 NOTE = Note("one", "redis://old", "redis://new", begun=0)

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from sturdis.kubernetes.troubles import DeploymentState
-from sturdis.spec import Spec
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.model.spec import Spec
 from tests.support.cluster_objects import claim, pod
 
 SPEC = Spec()

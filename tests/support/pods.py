@@ -12,15 +12,15 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from sturdis import replies
-from sturdis.address import Address
+from sturdis.access.local import ports
+from sturdis.access.redis import sentinels
+from sturdis.access.redis.client import Link
 from sturdis.errors import SturdisError
-from sturdis.local import ports
-from sturdis.redis import sentinels
-from sturdis.redis.client import Link
-from sturdis.render import metadata, objects, sentinel_conf
-from sturdis.spec import Spec
-from sturdis.spec.failover import Failover
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.render import metadata, objects, sentinel_conf
+from sturdis.model.spec import Spec
+from sturdis.model.spec.failover import Failover
 from tests.support import shells
 from tests.support.servers import wait_until
 

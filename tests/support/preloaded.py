@@ -31,8 +31,8 @@ LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.excep
 
 CACHED = (
     "sturdis.drill.scenario_files:shipped",
-    "sturdis.local.process:_parent_death_prefix",
-    "sturdis.spec.environments:whole",
+    "sturdis.access.local.process:_parent_death_prefix",
+    "sturdis.model.spec.environments:whole",
 )
 """Functions that work only at their first call."""
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sturdis.render import metadata
-from sturdis.spec import Spec
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
 from tests import tiers
 
 FIRING = 'count by (alertname, namespace, job, queue) (ALERTS{alertstate="firing"})'

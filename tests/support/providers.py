@@ -13,8 +13,8 @@ from io import BufferedReader
 
 import hiredis
 
-from sturdis import providers, replies
-from sturdis.redis.client import packed
+from sturdis.access.redis.client import packed
+from sturdis.model import providers, replies
 from tests.support.servers import LOOPBACK
 
 WITHOUT_KEY = "ERR Lua scripts without any input keys are not supported."

@@ -5,13 +5,13 @@ import re
 from pathlib import Path
 from typing import Any
 
-from sturdis.bullmq.keys import is_marker
-from sturdis.bullmq.queues import Queue
+from sturdis.access.redis.client import Link
+from sturdis.model.bullmq.keys import is_marker
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import texts
 from sturdis.queues import find, restore
 from sturdis.queues.find import Search
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import texts
 
 OF_THE_MOMENT = (
     "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",

@@ -1,10 +1,10 @@
 """Adds, exports and restores jobs on a real server."""
 
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs.reader import Job
+from sturdis.access.bullmq.reader import Job
+from sturdis.access.redis.client import Link
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from sturdis.local.clock import now_ms
+from sturdis.access.local.clock import now_ms
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan

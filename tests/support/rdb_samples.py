@@ -1,7 +1,7 @@
 """Shared inputs and a reader for the tests of RDB files."""
 
-from sturdis.rdb import databases, values
-from sturdis.rdb.salvage import salvage
+from sturdis.model.rdb import databases, values
+from sturdis.model.rdb.salvage import salvage
 from tests.support.running import SERVERS
 
 ONE = SERVERS[3:]

@@ -5,8 +5,8 @@ They write no new type or command, so they show only what a version number alone
 
 from pathlib import Path
 
-from sturdis import servers
-from sturdis.local import binaries
+from sturdis.access.local import binaries
+from sturdis.model import servers
 from tests import matrix
 
 REDIS_88 = matrix.BY_NAME["redis-8.8"]

@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sturdis.address import Address
-from sturdis.archive.notices import Notice
-from sturdis.local import ports
-from sturdis.redis.client import Link
-from sturdis.render import pod_scripts
-from sturdis.render.pod_scripts import ArchivePlace, ScriptPaths
-from sturdis.restore import serving
-from sturdis.spec import Spec
-from sturdis.target import TargetRequest
+from sturdis.access.local import ports
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.notices import Notice
+from sturdis.data.restore import serving
+from sturdis.model.address import Address
+from sturdis.model.render import pod_scripts
+from sturdis.model.render.pod_scripts import ArchivePlace, ScriptPaths
+from sturdis.model.spec import Spec
+from sturdis.model.target import TargetRequest
 from tests.support.servers import LOOPBACK
 from tests.support.shells import Shell
 from tests.support.started import PASSWORDS, started, write_script

@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 
-from sturdis.archive.exports import taking
-from sturdis.archive.exports.changes import Baseline
-from sturdis.archive.exports.journal.recorder import USUAL, Recorder
-from sturdis.archive.notices import Followed
-from sturdis.archive.stores.opening import open_store
-from sturdis.local import binaries
-from sturdis.reach.server import at_address
+from sturdis.access.local import binaries
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports.changes import Baseline
+from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.archives import archiving, wait_until_stored

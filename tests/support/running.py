@@ -14,9 +14,9 @@ from typing import IO, Any
 
 import pytest
 
-from sturdis import address
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, bare
+from sturdis.access.redis.client import Link
+from sturdis.model import address
+from sturdis.model.replies import ErrorReply, bare
 from tests import matrix
 from tests.support import preloaded
 from tests.support.servers import PATIENCE

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from sturdis.local import ports
-from sturdis.metrics.samples import exposition
-from sturdis.metrics.source import MetricsSource
-from sturdis.redis.client import Link
+from sturdis.access.local import ports
+from sturdis.access.metrics.samples import exposition
+from sturdis.access.metrics.source import MetricsSource
+from sturdis.access.redis.client import Link
 from tests import matrix
 from tests.support.servers import LOOPBACK, wait_until
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from sturdis.repair import run
+from sturdis.data.repair import run
 
 CHANGES = [
     "open", "os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.truncate", "os.link",

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from sturdis import replies
-from sturdis.address import Address, Sentinels, parse
-from sturdis.local import binaries, ports
-from sturdis.redis.client import Link
+from sturdis.access.local import binaries, ports
+from sturdis.access.redis.client import Link
+from sturdis.model import replies
+from sturdis.model.address import Address, Sentinels, parse
 from tests.support.running import Up, running
 from tests.support.servers import LOOPBACK, Server, answers, wait_until
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from sturdis.address import Address
-from sturdis.local import binaries, ports
-from sturdis.redis.client import Link
-from sturdis.replies import Command, Reply, counted_memory
+from sturdis.access.local import binaries, ports
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.replies import Command, Reply, counted_memory
 
 LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01

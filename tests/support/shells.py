@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.local import binaries
+from sturdis.access.local import binaries
 from tests import matrix
 
 TOOLS = (

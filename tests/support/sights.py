@@ -6,12 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sturdis.doctor import run
-from sturdis.doctor.diagnosis import Diagnosis
-from sturdis.doctor.facts import ContainerFacts, DeploymentFacts, Filesystem
-from sturdis.kubernetes.troubles import DeploymentState
-from sturdis.manifests import Manifest
-from sturdis.spec import Spec
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import ContainerFacts, DeploymentFacts, Filesystem
+from sturdis.model.manifests import Manifest
+from sturdis.model.spec import Spec
 from tests.support.cluster_objects import COMMANDS, claim, pod
 from tests.support.in_cluster import IN_CLUSTER
 

@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.errors import SpecError
-from sturdis.spec import file
+from sturdis.model.spec import file
 
 
 def problems(text: str) -> str:

@@ -1,10 +1,10 @@
-"""Data folders, and what is to be done about each before a start: by sturdis.aof and in the pod."""
+"""Data folders, and what is to be done about each before a start: by model/aof and in the pod."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from sturdis.aof.guard import MAX_CUT
-from sturdis.rdb.checksum import crc64
+from sturdis.model.aof.guard import MAX_CUT
+from sturdis.model.rdb.checksum import crc64
 from tests.support.append_only import EXEC, MULTI, command
 
 Files = Mapping[str, bytes]
@@ -418,5 +418,5 @@ DIFFERENT = [
         "data.missing_file",
     ),
 ]
-"""What the script does, and the code of sturdis.aof, which differs;
+"""What the script does, and the code of sturdis.model.aof, which differs;
 docs/decisions/persistence.md#start-script says why."""

@@ -4,11 +4,11 @@ import re
 import subprocess
 from pathlib import Path
 
+from sturdis.access.local.data_folder import LOCK
 from sturdis.errors import FAMILIES
-from sturdis.local.data_folder import LOCK
-from sturdis.render import pod_scripts
-from sturdis.render.pod_scripts import ScriptPaths
-from sturdis.spec import Spec
+from sturdis.model.render import pod_scripts
+from sturdis.model.render.pod_scripts import ScriptPaths
+from sturdis.model.spec import Spec
 from tests.support.shells import Shell
 from tests.support.start_corpus import Files
 

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis.address import Address
-from sturdis.local import ports
-from sturdis.redis.client import Link
-from sturdis.render import pod_scripts, redis_conf
-from sturdis.render.pod_scripts import ScriptPaths
-from sturdis.render.redis_conf import ServerSetup
-from sturdis.spec import Access, Spec
+from sturdis.access.local import ports
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.render import pod_scripts, redis_conf
+from sturdis.model.render.pod_scripts import ScriptPaths
+from sturdis.model.render.redis_conf import ServerSetup
+from sturdis.model.spec import Access, Spec
 from tests.support.servers import LOOPBACK, answers, wait_until
 from tests.support.shells import Shell
 

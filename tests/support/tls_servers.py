@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trustme
 
-from sturdis.local import ports
+from sturdis.access.local import ports
 from tests.support.servers import LOOPBACK, answers, wait_until
 
 LONG_AGO = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)

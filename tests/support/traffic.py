@@ -16,7 +16,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from sturdis.local import clock
+from sturdis.access.local import clock
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import STURDIS

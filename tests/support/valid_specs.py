@@ -5,8 +5,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from sturdis.spec import file
-from sturdis.spec.file import SpecFile
+from sturdis.model.spec import file
+from sturdis.model.spec.file import SpecFile
 
 NAMES = st.from_regex(r"[a-z]([-a-z0-9]{0,12}[a-z0-9])?", fullmatch=True) | st.sampled_from(
     ["redis", "y", "no", "on", "null", "true", "e3"]

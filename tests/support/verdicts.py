@@ -4,10 +4,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from sturdis.address import Address
-from sturdis.spec import Spec
-from sturdis.verify import checks
-from sturdis.verify.redis_target import RedisTarget
+from sturdis.health.verify import checks
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.model.address import Address
+from sturdis.model.spec import Spec
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from sturdis.local import clock
-from sturdis.redis.client import Link
-from sturdis.replies import Command
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.model.replies import Command
 from tests.support.servers import LOOPBACK
 
 

@@ -16,8 +16,8 @@ from sturdis.cli.shared.targets import TargetCommand
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from sturdis.advise.moves import Move
-    from sturdis.advise.run import Advice
+    from sturdis.health.advise.moves import Move
+    from sturdis.health.advise.run import Advice
 
 
 @click.command(cls=TargetCommand)
@@ -59,7 +59,7 @@ def command(
 
     Read-only. Run it under typical load: headroom is a multiple of the load that it measures.
     """
-    from sturdis.advise import run
+    from sturdis.health.advise import run
 
     spec = place.spec
     request = place.anywhere(output, target, "advise")
@@ -82,7 +82,7 @@ def command(
 
 
 def _text(advice: "Advice", *, verbose: bool) -> str:
-    from sturdis.advise import moves
+    from sturdis.health.advise import moves
 
     width = columns(sys.stdout)
     tips = (Entry("tune", tip.about, tip.seen, "", do=tip.do) for tip in advice.tips)
@@ -120,7 +120,7 @@ def _summary(advice: "Advice") -> str:
 
 
 def _headroom_lines(advice: "Advice", width: int) -> "Iterator[str]":
-    from sturdis.advise.moves import shown
+    from sturdis.health.advise.moves import shown
 
     yield "headroom, as a multiple of this load"
     for room in advice.rooms:

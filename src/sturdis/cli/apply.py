@@ -24,9 +24,9 @@ from sturdis.cli.shared.progress import Seconds, WaitingLine
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.apply.plan import Plan, Step
-    from sturdis.apply.run import Applied
-    from sturdis.spec import Spec
+    from sturdis.deploy.apply.plan import Plan, Step
+    from sturdis.deploy.apply.run import Applied
+    from sturdis.model.spec import Spec
 
 
 COLOURS = {"create": "green"} | dict.fromkeys(
@@ -72,9 +72,9 @@ def command(
 
     Shows the plan and asks before it changes anything. A second run changes nothing.
     """
-    from sturdis.apply import run
-    from sturdis.spec import load
-    from sturdis.target import ClusterRequest
+    from sturdis.deploy.apply import run
+    from sturdis.model.spec import load
+    from sturdis.model.target import ClusterRequest
 
     written = load.load_spec(spec_file, environment)
     spec = _in_namespace(written, namespace)
@@ -111,7 +111,7 @@ def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
     """
     from msgspec import structs
 
-    from sturdis.spec.rules import KUBERNETES_OWN
+    from sturdis.model.spec.rules import KUBERNETES_OWN
 
     if namespace in KUBERNETES_OWN:
         raise UsageError(
@@ -207,7 +207,7 @@ def _step_text(step: "Step") -> str:
 
 
 def _prepared_text(plan: "Plan") -> str:
-    from sturdis.apply.plan import Action
+    from sturdis.deploy.apply.plan import Action
 
     verdict = "ready    for the spec"
     if plan.unchecked:
@@ -219,7 +219,7 @@ def _prepared_text(plan: "Plan") -> str:
 
 
 def _text(spec: "Spec", applied: "Applied") -> str:
-    from sturdis.render import network, objects
+    from sturdis.model.render import network, objects
 
     commands = applied.plan.commands
     login = _login(spec, applied)
@@ -256,7 +256,7 @@ def _login(spec: "Spec", applied: "Applied") -> str:
     """
     if applied.secret is None:
         return ""
-    from sturdis.render import metadata, objects
+    from sturdis.model.render import metadata, objects
 
     if cli_output.is_terminal(sys.stdout):
         password = applied.secret.passwords[metadata.PASSWORD_KEY]

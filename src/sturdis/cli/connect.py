@@ -36,8 +36,8 @@ def command(output: Output, form: str, target: str | None, place: Place) -> None
     A sentinel or a Redis Cluster node gives the connection for the whole group. The password is
     never printed: the code reads REDIS_PASSWORD.
     """
-    from sturdis.bullmq import connection
-    from sturdis.connect import run
+    from sturdis.deploy.connect import run
+    from sturdis.model.bullmq import connection
 
     spec = place.spec
     login = run.find_login(place.anywhere(output, target, "connect"), spec)

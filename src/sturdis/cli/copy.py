@@ -10,10 +10,10 @@ from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.commands import PLAIN
+from sturdis.model.commands import PLAIN
 
 if TYPE_CHECKING:
-    from sturdis.aof.copying import Copied
+    from sturdis.model.aof.copying import Copied
 
 
 @click.command(cls=TargetCommand)
@@ -29,7 +29,7 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
     began, and `up --data DIR` starts on it. Needs Redis 7 or newer, on this machine or in
     the pod of --context.
     """
-    from sturdis.copy import run
+    from sturdis.data.copy import run
 
     request, spec = place.request(output, target, "copy", str(folder))
     copied = run.copy(folder, request, show_copying, spec)
@@ -52,8 +52,8 @@ def _values(copied: "Copied") -> dict[str, object]:
 
 
 def _text(copied: "Copied") -> str:
-    from sturdis import units
-    from sturdis.copy.folder import installed_server
+    from sturdis.data.copy.folder import installed_server
+    from sturdis.text import units
 
     size = units.human_bytes(copied.size)
     named = () if installed_server(Path(copied.folder)) else ("--server", "PATH")

@@ -16,7 +16,7 @@ def command(output: Output, target: str | None) -> None:
     Returns when the server has saved its data and exited. TARGET, the server or one of its
     sentinels, is needed only if several are running.
     """
-    from sturdis.up import background
+    from sturdis.deploy.up import background
 
     ended = background.stop(target)
     if output.json:

@@ -24,8 +24,8 @@ from sturdis.cli.shared.output import Output, columns, is_terminal, labelled, pa
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, UsageError
-from sturdis.invocation import sturdis
-from sturdis.report import Verdict, exit_status, tally
+from sturdis.model.report import Verdict, exit_status, tally
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.drill.report import Choices, StoredRun
@@ -359,10 +359,10 @@ def report(output: Output, html: str | None, run: str | None) -> None:
 
     RUN is a run's name, a prefix of it, or its folder (default: the latest).
     """
+    from sturdis.access.local import files
     from sturdis.drill import report as reports
     from sturdis.drill import report_html
     from sturdis.drill.run import report_drill
-    from sturdis.local import files
 
     result = report_drill(run)
     if html is not None:

@@ -23,10 +23,10 @@ from sturdis.cli.shared.output import Output, paint
 from sturdis.cli.shared.progress import Seconds, WaitingLine
 
 if TYPE_CHECKING:
-    from sturdis.apply.plan import Step
-    from sturdis.grow.plan import GrowPlan
-    from sturdis.grow.run import Grown
-    from sturdis.spec import Spec
+    from sturdis.deploy.apply.plan import Step
+    from sturdis.deploy.grow.plan import GrowPlan
+    from sturdis.deploy.grow.run import Grown
+    from sturdis.model.spec import Spec
 
 
 @click.command(cls=FoldingCommand)
@@ -62,10 +62,10 @@ def command(
     """
     from msgspec import structs
 
-    from sturdis.grow import plan, run
-    from sturdis.render import metadata
-    from sturdis.spec.load import load_spec_file
-    from sturdis.target import ClusterRequest
+    from sturdis.deploy.grow import plan, run
+    from sturdis.model.render import metadata
+    from sturdis.model.spec.load import load_spec_file
+    from sturdis.model.target import ClusterRequest
 
     file = load_spec_file(spec_file)
     spec = file.deployment(environment).spec

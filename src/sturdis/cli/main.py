@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from sturdis import errors, installation, invocation, system
+from sturdis import errors
+from sturdis.access import installation, system
 from sturdis.cli.shared.help import help_text, unknown_command
 from sturdis.cli.shared.output import Output, lost
 from sturdis.cli.shared.usage import ADDRESS
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
-from sturdis.redaction import without_passwords
+from sturdis.text import invocation
+from sturdis.text.redaction import without_passwords
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

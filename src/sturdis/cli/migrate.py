@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.address import NO_FILES
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.help import FoldingCommand
@@ -20,12 +19,13 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Seconds, StageLine
 from sturdis.errors import TargetError
-from sturdis.units import counted, human_bytes, listed
+from sturdis.model.address import NO_FILES
+from sturdis.text.units import counted, human_bytes, listed
 
 if TYPE_CHECKING:
-    from sturdis.migrate.plan import Goal
-    from sturdis.migrate.run import Moved, MovePlan
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.data.migrate.plan import Goal
+    from sturdis.data.migrate.run import Moved, MovePlan
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 
 @click.command(cls=FoldingCommand)
@@ -98,8 +98,8 @@ def command(
 
     Exit status: 1 if the old server accepted jobs after the switch, or is still in use.
     """
-    from sturdis.migrate import run
-    from sturdis.target import TargetRequest
+    from sturdis.data.migrate import run
+    from sturdis.model.target import TargetRequest
 
     goal = _goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     verb = ("migrate", "--from", source, "--to", target or "ADDRESS")
@@ -141,7 +141,7 @@ def _new_server(
 
 
 def _goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "Goal":
-    from sturdis.migrate.plan import Goal
+    from sturdis.data.migrate.plan import Goal
 
     if confirm + abort + forward > 1 or (forward and copies):
         raise click.UsageError(
@@ -265,7 +265,7 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
 
 
 def _move_steps(planned: "MovePlan", *, forward: bool) -> tuple[tuple[str, str], ...]:
-    from sturdis.migrate.compatibility import why_copied
+    from sturdis.data.migrate.compatibility import why_copied
 
     survey = planned.survey
     client_steps = LEADING if planned.forwards else FORWARDING if forward else WAITING

@@ -12,7 +12,7 @@ from sturdis.cli.shared.progress import Seconds
 from sturdis.cli.shared.targets import TargetCommand
 
 if TYPE_CHECKING:
-    from sturdis.probe.judge import Verdict
+    from sturdis.health.probe.judge import Verdict
 
 COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
 
@@ -53,7 +53,7 @@ def command(
 
     Exit status: 1 if a queue is stuck, else 0, even if the server does not answer.
     """
-    from sturdis.probe import run
+    from sturdis.health.probe import run
 
     request, spec = place.request(output, target, "probe", *queues)
     result = run.probe(queues, request, seconds=seconds, spec=spec)
@@ -76,7 +76,7 @@ def command(
 
 
 def _values(verdict: "Verdict") -> dict[str, object]:
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
 
     queue, nearest = named(verdict.queue), verdict.nearest
     return {

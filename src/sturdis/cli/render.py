@@ -18,10 +18,10 @@ from sturdis.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sturdis.gitops.tree import RenderPlan
-    from sturdis.manifests import Manifest
-    from sturdis.render.operators import OperatorResources
-    from sturdis.spec import Spec
+    from sturdis.deploy.gitops.tree import RenderPlan
+    from sturdis.model.manifests import Manifest
+    from sturdis.model.render.operators import OperatorResources
+    from sturdis.model.spec import Spec
 
 COMMENT_WIDTH = 98
 """Longest line of a comment, without its sign."""
@@ -74,7 +74,7 @@ def command(
     By default: a Kustomize base, an overlay for each environment and an Argo CD Application, in
     apps/infrastructure. --env selects the environment that is deployed or printed.
     """
-    from sturdis.gitops import run
+    from sturdis.deploy.gitops import run
 
     if stdout or form:
         of_folders = {"--check": check, "--output": folder is not None}
@@ -83,7 +83,7 @@ def command(
         _refuse_together(printing, {"--helm": helm} | ({} if is_writing else of_folders))
     agree = None if check else functools.partial(_agree, output, yes)
     if form == "compose":
-        from sturdis.spec.load import load_spec
+        from sturdis.model.spec.load import load_spec
 
         spec = load_spec(spec_file, environment)
         if folder is not None or check:
@@ -105,7 +105,7 @@ def command(
 
 def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
     """Print the changes, or with `check` the diff; return the exit status."""
-    from sturdis.gitops import tree
+    from sturdis.deploy.gitops import tree
 
     if output.json:
         output.value(_values(plan))
@@ -131,8 +131,8 @@ def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
 
 
 def _print_deployment(output: Output, spec_file: Path | None, environment: str | None) -> None:
-    from sturdis.render import metadata, objects
-    from sturdis.spec.load import load_spec
+    from sturdis.model.render import metadata, objects
+    from sturdis.model.spec.load import load_spec
 
     spec = load_spec(spec_file, environment)
     _print(output, list(objects.deployment(spec).values()), compact=metadata.is_plain(spec))
@@ -142,13 +142,13 @@ def _print(output: Output, manifests: "Sequence[Manifest]", *, compact: bool = F
     if output.json:
         output.value(list(manifests))
         return
-    from sturdis.render import yamltext
+    from sturdis.model.render import yamltext
 
     output.text(yamltext.stream(manifests, compact=compact).removesuffix("\n"))
 
 
 def _print_compose(output: Output, spec: "Spec", environment: str | None) -> None:
-    from sturdis.gitops import compose
+    from sturdis.deploy.gitops import compose
 
     if output.json:
         output.value(compose.model(spec))

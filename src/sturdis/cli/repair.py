@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis import units
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
 from sturdis.cli.shared.progress import show_copying
-from sturdis.commands import PLAIN, option_words
 from sturdis.errors import UsageError
+from sturdis.model.commands import PLAIN, option_words
+from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.repair.jobs import Resolution
-    from sturdis.repair.plan import FilePlan, Plan, Repaired
-    from sturdis.repair.undo import Undone
+    from sturdis.data.repair.jobs import Resolution
+    from sturdis.data.repair.plan import FilePlan, Plan, Repaired
+    from sturdis.data.repair.undo import Undone
 
 
 SHOWN = 3
@@ -55,7 +55,7 @@ def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = Non
 
 def _next(plan: "Plan", server: str | None) -> str:
     """Return the next step after a repair. `up` is suggested only if this user owns the folder."""
-    from sturdis.local import data_folder
+    from sturdis.access.local import data_folder
 
     folder = Path(plan.folder)
     if plan.repairs_original:
@@ -128,7 +128,7 @@ def _notes(plan: "Plan") -> Iterator[str]:
 
 def _loss_lines(plan: "Plan") -> Iterator[str]:
     """Yield what is lost, by queue."""
-    from sturdis.repair.snapshots import BaseState
+    from sturdis.data.repair.snapshots import BaseState
 
     losses = plan.losses
     if plan.base in (BaseState.LOST, BaseState.DAMAGED):
@@ -375,7 +375,7 @@ def command(
     if undo:
         _undo(output, data, dry_run=dry_run, yes=yes, keep=keep)
         return
-    from sturdis.repair import run
+    from sturdis.data.repair import run
 
     typed = ("repair", str(data), *option_words({"--server": server, "--keep": str(keep or "")}))
     assumed = () if assume_database is None else ("--assume-database", str(assume_database))
@@ -406,7 +406,7 @@ def command(
 
 def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None) -> None:
     """Restore the backup of the last repair."""
-    from sturdis.repair import undo
+    from sturdis.data.repair import undo
 
     def agree(plan: "Undone") -> bool:
         if dry_run:

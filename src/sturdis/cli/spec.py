@@ -25,8 +25,8 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
     """
     import msgspec
 
-    from sturdis.spec import environments, load
-    from sturdis.spec import show as specshow
+    from sturdis.model.spec import environments, load
+    from sturdis.model.spec import show as specshow
 
     file = load.load_spec_file(spec_file)
     if output.json:
@@ -42,7 +42,7 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
 @click.pass_obj
 def schema(output: Output) -> None:
     """Print the JSON Schema of sturdis.yaml, for editors."""
-    from sturdis.spec import schema as specschema
+    from sturdis.model.spec import schema as specschema
 
     if output.json:
         output.value(specschema.schema())

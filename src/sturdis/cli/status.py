@@ -8,10 +8,10 @@ from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, paint
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.up.background import Status
+    from sturdis.deploy.up.background import Status
 
 
 @click.command(cls=FoldingCommand)
@@ -22,7 +22,7 @@ def command(output: Output) -> int:
 
     Exit status: 1 if none is running, or one does not answer.
     """
-    from sturdis.up import background
+    from sturdis.deploy.up import background
 
     statuses = background.look()
     if output.json:
@@ -39,7 +39,7 @@ def _members(status: "Status") -> dict[str, list[str]]:
     """Return a Sentinel deployment's stopped members, and the backups of its servers' data."""
     from pathlib import Path
 
-    from sturdis.local import data_folder, members
+    from sturdis.access.local import data_folder, members
 
     group = data_folder.group_of(Path(status.at.data))
     if group is None:
@@ -65,7 +65,7 @@ def _values(status: "Status") -> dict[str, object]:
 def _text(status: "Status") -> str:
     from datetime import timedelta
 
-    from sturdis.units import human_bytes
+    from sturdis.text.units import human_bytes
 
     well = f"{paint('PONG', 'green')}, for {timedelta(seconds=status.seconds)}"
     facts = {

@@ -25,9 +25,9 @@ from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK, OutputError, SturdisError, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.report import Finding
-    from sturdis.verify.report import ServerReport
-    from sturdis.verify.restart import RestartPlan
+    from sturdis.health.verify.report import ServerReport
+    from sturdis.health.verify.restart import RestartPlan
+    from sturdis.model.report import Finding
 
 
 @click.command(cls=TargetCommand)
@@ -76,7 +76,7 @@ def command(
 
     Exit status: 0 if no check fails, 1 if one does, 3 if one is unknown.
     """
-    from sturdis.verify import run
+    from sturdis.health.verify import run
 
     _refuse_both(read_only=read_only, write=write)
     spec = place.spec
@@ -123,8 +123,8 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
     else:
         output.text(_text(report, verbose=verbose))
     if junit is not None:
+        from sturdis.access.local import files
         from sturdis.cli.shared import junit as junit_xml
-        from sturdis.local import files
 
         files.write_whole(junit, junit_xml.of_report(report))
 
@@ -132,8 +132,8 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
 def _write_error(output: Output, junit: str | None, error: SturdisError) -> None:
     if junit is None:
         return
+    from sturdis.access.local import files
     from sturdis.cli.shared import junit as junit_xml
-    from sturdis.local import files
 
     try:
         files.write_whole(junit, junit_xml.of_error(error))
@@ -198,8 +198,8 @@ def _values(report: "ServerReport") -> dict[str, object]:
 
 
 def _text(report: "ServerReport", *, verbose: bool) -> str:
-    from sturdis.report import SEVERITY, Verdict
-    from sturdis.verify.checks.server_errors import is_repeat
+    from sturdis.health.verify.checks.server_errors import is_repeat
+    from sturdis.model.report import SEVERITY, Verdict
 
     passing = (Verdict.PASS, Verdict.NOT_APPLICABLE)
     problems = [
@@ -214,8 +214,8 @@ def _text(report: "ServerReport", *, verbose: bool) -> str:
 
 
 def _summary(report: "ServerReport", *, verbose: bool) -> str:
-    from sturdis.facts import NOT_TRIED
-    from sturdis.verify.checks.server_errors import is_repeat
+    from sturdis.health.verify.checks.server_errors import is_repeat
+    from sturdis.model.facts import NOT_TRIED
 
     lines = [report.counts + ("" if verbose else "    (--verbose shows all)")]
     if untried := sum(finding.seen == NOT_TRIED.reason for finding in report.findings):
@@ -234,7 +234,7 @@ def _summary(report: "ServerReport", *, verbose: bool) -> str:
 
 
 def _entry(finding: "Finding") -> Entry:
-    from sturdis.report import Verdict
+    from sturdis.model.report import Verdict
 
     verdict, is_pass = finding.verdict, finding.verdict is Verdict.PASS
     text = {

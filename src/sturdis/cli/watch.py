@@ -29,13 +29,13 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.cli.shared.urls import heartbeat_url, urls
 from sturdis.errors import CHECK_FAILED, OK, UsageError
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
-    from sturdis.watch.dispatch import Deployment
-    from sturdis.watch.run import Settings, View, Watcher
+    from sturdis.health.watch.dispatch import Deployment
+    from sturdis.health.watch.run import Settings, View, Watcher
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 NOTIFY_VARIABLE, HEARTBEAT_VARIABLE = "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"
 
@@ -124,7 +124,7 @@ def command(
     Harm to jobs is told when it begins, and again when it is over. What is merely unusual goes
     into a daily digest, which --ignore watch.digest switches off. It only reads.
     """
-    from sturdis.watch.run import Settings, Watcher
+    from sturdis.health.watch.run import Settings, Watcher
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
     spec = place.spec
@@ -153,14 +153,14 @@ def _check_options(every: float | None, modes: Sequence[bool], *, listens_once: 
 
 
 def _spec_error() -> str:
-    from sturdis.spec.load import load_rules
+    from sturdis.model.spec.load import load_rules
 
     _rules, error = load_rules()
     return f"{error.what}: {error.why}" if error else ""
 
 
 def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
-    from sturdis.watch import ids
+    from sturdis.health.watch import ids
 
     accepted = with_spec(output, ignore, spec)
     for warning in ids.misspelled_ids(accepted):
@@ -185,7 +185,7 @@ def deployment_of(
     spec: "Spec | None", name: str | None = None, page: str | None = None, board: str | None = None
 ) -> "Deployment":
     """Return the name and the links of a deployment: as typed, or else those of its spec."""
-    from sturdis.watch.dispatch import Deployment
+    from sturdis.health.watch.dispatch import Deployment
 
     if spec is not None:
         name, page = name or spec.monitoring.watch.name, page or spec.monitoring.watch.url
@@ -195,10 +195,10 @@ def deployment_of(
 
 def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
     """Return the default state folders of the watchers that a target may have."""
-    from sturdis.reach.server import locate
-    from sturdis.target import TargetRequest
-    from sturdis.watch.run import pinned
-    from sturdis.watch.state import default_folder, name_beside_up
+    from sturdis.access.reach.server import locate
+    from sturdis.health.watch.run import pinned
+    from sturdis.health.watch.state import default_folder, name_beside_up
+    from sturdis.model.target import TargetRequest
 
     names = [pinned(request, spec).name]
     if isinstance(request, TargetRequest) and (up := locate(request, reads_only=True).running):
@@ -207,8 +207,8 @@ def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> 
 
 
 def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
-    from sturdis.watch import silence, state
-    from sturdis.watch.notices import shown_time
+    from sturdis.health.watch import silence, state
+    from sturdis.health.watch.notices import shown_time
 
     if seconds > LONGEST_SILENCE:
         why = "it must be at most 7d; --ignore accepts a finding for good."
@@ -239,7 +239,7 @@ def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) ->
     if listen is None:
         yield
         return
-    from sturdis.watch.page.server import PASSWORD_VARIABLE, Page
+    from sturdis.health.watch.page.server import PASSWORD_VARIABLE, Page
 
     with Page(watcher, *listen, os.environ.get(PASSWORD_VARIABLE)) as page:
         output.aside(f"the page is at {page.url}, and the metrics are at {page.url}metrics")
@@ -252,7 +252,7 @@ def destinations(notify: Sequence[str], heartbeat: str | None) -> tuple[list[str
 
 
 def _test(output: Output, settings: "Settings") -> int:
-    from sturdis.watch.run import send_test
+    from sturdis.health.watch.run import send_test
 
     if not (settings.notify or settings.heartbeat):
         raise UsageError(
@@ -282,7 +282,7 @@ class _Printer:
         )
 
     def show(self, view: "View") -> None:
-        from sturdis.watch.ids import misspelled_queues
+        from sturdis.health.watch.ids import misspelled_queues
 
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):

@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec import inspect
 
-from sturdis import units
 from sturdis.drill.fault_options import PER_SECOND
-from sturdis.spec.yaml_lines import Path, Problem, Text, dotted
+from sturdis.model.spec.yaml_lines import Path, Problem, Text, dotted
+from sturdis.text import units
 
 
 def convert(text: Text, model: type) -> tuple[Text, list[Problem]]:

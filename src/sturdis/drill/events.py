@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from sturdis.formats import FIRST
+from sturdis.model.formats import FIRST
 
 
 class PhaseName(Enum):

@@ -17,17 +17,17 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from sturdis import address as addresses
-from sturdis import formats
-from sturdis.address import PASSWORD_VARIABLE
+from sturdis.access.local import files, signals
+from sturdis.access.local.process import Adopted
+from sturdis.access.redis.client import Link
 from sturdis.drill import undo as steps
 from sturdis.drill.undo import Step, StepNoted, StepUndone
 from sturdis.errors import DrillError, FormatError, SturdisError
-from sturdis.invocation import sturdis
-from sturdis.local import files, signals
-from sturdis.local.process import Adopted
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply
+from sturdis.model import address as addresses
+from sturdis.model import formats
+from sturdis.model.address import PASSWORD_VARIABLE
+from sturdis.model.replies import ErrorReply
+from sturdis.text.invocation import sturdis
 
 START_TIME = 19
 """Position of `starttime` among the fields of /proc/PID/stat that follow the name; proc(5)."""

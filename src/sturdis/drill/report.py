@@ -11,14 +11,14 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from sturdis import address, formats
-from sturdis.commands import PLAIN, option_words
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
 from sturdis.drill.events import Acknowledged, Done, Event, InDoubt, Phase, Rejected, Survey
 from sturdis.drill.ledger import Account, Fate, LostJob
 from sturdis.drill.verdict import Outcome, Timing
-from sturdis.report import Verdict
+from sturdis.model import address, formats
+from sturdis.model.commands import PLAIN, option_words
+from sturdis.model.report import Verdict
 
 LOCAL, UP = "local", "up"
 """Targets that are not addresses: a server of the drill's own, and the running `up`."""

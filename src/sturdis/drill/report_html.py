@@ -5,10 +5,10 @@ The page is also well-formed XML, so that a test can compare it with the ledger.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from sturdis import pages
 from sturdis.drill import report
 from sturdis.drill.events import PhaseName
 from sturdis.drill.report import NotedJob, Report, at, figure
+from sturdis.text import pages
 
 WIDTH, HEIGHT = 1000, 340
 LEFT, RIGHT = 48, 18

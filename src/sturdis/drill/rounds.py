@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from sturdis.access.local import signals
+from sturdis.access.redis.client import Link
 from sturdis.drill.events import Acknowledged, Done, Phase, PhaseName, Survey
 from sturdis.drill.load import survey as load_survey
 from sturdis.drill.load.log import LogFollower
 from sturdis.drill.stage import QUEUES, Load, Stage
 from sturdis.drill.verdict import RunResult, Timing
 from sturdis.errors import SturdisError
-from sturdis.local import signals
-from sturdis.redis.client import Link
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 
 POLL_SECONDS = 0.05
 

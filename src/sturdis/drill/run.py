@@ -15,8 +15,8 @@ from sturdis.drill.report import LOCAL, UP, Choices, StoredReason, StoredRun
 from sturdis.drill.scenario import MOST_ROUNDS, NEVER, Scenario
 from sturdis.drill.verdict import Outcome
 from sturdis.errors import FormatError, SturdisError, UsageError
-from sturdis.invocation import sturdis
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.drill.events import PhaseName, Survey
@@ -220,9 +220,9 @@ def _run_stored(
     notify: Callable[[Notice], None],
 ) -> StoredRun:
     """Run one drill and store its result. If it is aborted, store the reason."""
+    from sturdis.access.local import signals
     from sturdis.drill import store
     from sturdis.drill.local.server import CLOCK
-    from sturdis.local import signals
 
     began = CLOCK.now()
     notify(Begun(named, run.seed, run.rounds))

@@ -16,9 +16,9 @@ from sturdis.drill import durations, fault_options
 from sturdis.drill.fault_options import IN_MILLISECONDS, IN_SECONDS, Fault, Milliseconds, Seconds
 from sturdis.drill.load.plan import JobKind
 from sturdis.errors import DrillError
-from sturdis.report import Verdict
-from sturdis.spec import document, yaml_lines
-from sturdis.spec.yaml_lines import Path, Problem, Text
+from sturdis.model.report import Verdict
+from sturdis.model.spec import document, yaml_lines
+from sturdis.model.spec.yaml_lines import Path, Problem, Text
 
 
 class Ability(Enum):

@@ -7,8 +7,8 @@ from sturdis import errors
 from sturdis.drill import scenario
 from sturdis.drill.scenario import Scenario
 from sturdis.errors import DrillError
-from sturdis.invocation import sturdis
-from sturdis.spec import document, yaml_lines
+from sturdis.model.spec import document, yaml_lines
+from sturdis.text.invocation import sturdis
 
 FOLDER = Path(__file__).with_name("scenarios")
 """The shipped drills: one YAML file each, named after the drill."""

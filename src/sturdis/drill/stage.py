@@ -8,7 +8,7 @@ from typing import Protocol
 
 from msgspec import structs
 
-from sturdis.address import Address, Sentinels
+from sturdis.access.local import signals
 from sturdis.drill.events import Event
 from sturdis.drill.journal import Journal
 from sturdis.drill.load import process
@@ -17,7 +17,7 @@ from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import LoadProcess
 from sturdis.drill.local.server import CLOCK, SystemClock
 from sturdis.drill.scenario import Figures, Scenario
-from sturdis.local import signals
+from sturdis.model.address import Address, Sentinels
 
 QUEUES = ("drill-one", "drill-two")
 """Queues that the load uses, below a prefix of the run's own."""

@@ -14,15 +14,15 @@ from pathlib import Path
 import msgspec
 import platformdirs
 
-from sturdis import formats
-from sturdis.commands import PLAIN
+from sturdis.access.local import files
 from sturdis.drill import journal
 from sturdis.drill.events import Survey
 from sturdis.drill.load import log
 from sturdis.drill.report import StoredRun
 from sturdis.errors import DrillError, FormatError
-from sturdis.invocation import sturdis
-from sturdis.local import files
+from sturdis.model import formats
+from sturdis.model.commands import PLAIN
+from sturdis.text.invocation import sturdis
 
 KEPT = 50
 """Runs that are kept; older ones are removed when a new one begins."""

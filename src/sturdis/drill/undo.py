@@ -5,7 +5,7 @@ A step is harmless if there is nothing to undo: a process that merely reuses a p
 
 import msgspec
 
-from sturdis import formats
+from sturdis.model import formats
 
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields=True):

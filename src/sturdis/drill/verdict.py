@@ -16,7 +16,7 @@ from sturdis.drill import ledger
 from sturdis.drill.events import Event, Killed, Survey
 from sturdis.drill.ledger import LOST_TO_REUSED_IDS, Account, Fate, LostJob, losses
 from sturdis.drill.scenario import AllowedLoss, Expected, Figures, LoadSpec, Scenario, judge_figures
-from sturdis.report import SEVERITY, Verdict
+from sturdis.model.report import SEVERITY, Verdict
 
 LEAST_WINDOW = 2000
 """Milliseconds for which servers hold writes back while an fsync is under way."""

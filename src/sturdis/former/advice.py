@@ -1,4 +1,4 @@
-"""Advice on stalls that doctor now words for each client, in `doctor/options.toml`."""
+"""Advice on stalls that doctor now words for each client, in `health/doctor/options.toml`."""
 
 LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Sequence
 
-from sturdis.archive.exports.backup import ExportsBackup
-from sturdis.archive.prune import Expired
-from sturdis.archive.stores.store import Store
 from sturdis.cli.archive import results as backup
 from sturdis.cli.shared.output import Output
-from sturdis.target import TargetRequest
+from sturdis.data.archive.exports.backup import ExportsBackup
+from sturdis.data.archive.prune import Expired
+from sturdis.data.archive.stores.store import Store
+from sturdis.model.target import TargetRequest
 
 
 def status(output: Output, store: Store, target: TargetRequest | None) -> int:

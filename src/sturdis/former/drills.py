@@ -15,9 +15,9 @@ from sturdis.drill.load import log
 from sturdis.drill.report import Choices, StoredRun
 from sturdis.drill.undo import Step
 from sturdis.errors import UsageError
-from sturdis.spec import Spec
-from sturdis.spec.load import load_spec
-from sturdis.target import ClusterRequest
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest
 
 
 @dataclass(frozen=True)

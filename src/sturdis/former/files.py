@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from sturdis.local import files
+from sturdis.access.local import files
 
 
 def sync_folder(folder: Path) -> None:

@@ -6,28 +6,28 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis import units
-from sturdis.archive.exports import retention, storage
-from sturdis.archive.exports.records import Listing, Loss, QueueState, Record
-from sturdis.archive.layout import shown_time
-from sturdis.archive.stores.folder_store import FolderStore
-from sturdis.archive.stores.store import Store
-from sturdis.archive.stream.loss.deletions import Event
-from sturdis.bullmq.queues import Queue, unfinished
+from sturdis.access.bullmq import restore_file, rules
+from sturdis.access.bullmq.export_format import JobLine, to_bytes, to_text
+from sturdis.access.bullmq.reader import DEDUPLICATION, MORE, Job
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.exports import retention, storage
+from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.restore import plan
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.queues import choice, events, exports, missing, stream
+from sturdis.data.restore.queues.outcomes import Options, Outcome
+from sturdis.data.restore.queues.replay import Scratch
 from sturdis.errors import ArchiveError
-from sturdis.invocation import sturdis
-from sturdis.jobs import restore_file, rules
-from sturdis.jobs.export_format import JobLine, to_bytes, to_text
-from sturdis.jobs.reader import DEDUPLICATION, MORE, Job
-from sturdis.jobs.restore.conflicts import Conflict, JobKey
-from sturdis.local.temporary import temporary_folder
+from sturdis.model.bullmq.queues import Queue, unfinished
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.restore import plan
-from sturdis.restore.fetching import Tell
-from sturdis.restore.queues import choice, events, exports, missing, stream
-from sturdis.restore.queues.outcomes import Options, Outcome
-from sturdis.restore.queues.replay import Scratch
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 EXAMPLES, PAGE = 8, 500
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Container, Sequence
 
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs import reader
-from sturdis.redis.client import Link
-from sturdis.replies import Command
-from sturdis.watch.notices import fingerprint
+from sturdis.access.bullmq import reader
+from sturdis.access.redis.client import Link
+from sturdis.health.watch.notices import fingerprint
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command
 
 
 def incident_key(target: str, deployment: str, incident: str) -> str:

@@ -3,14 +3,14 @@
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from sturdis.jobs.restore import plan as planning
-from sturdis.jobs.restore.conflicts import Conflict, JobKey
-from sturdis.jobs.restore.plan import Plan
-from sturdis.jobs.restore.run import Restored
-from sturdis.jobs.restore.targets import Options
-from sturdis.jobs.restore_file import Saved, read
+from sturdis.access.bullmq.restore import plan as planning
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey
+from sturdis.access.bullmq.restore.plan import Plan
+from sturdis.access.bullmq.restore.run import Restored
+from sturdis.access.bullmq.restore.targets import Options
+from sturdis.access.bullmq.restore_file import Saved, read
+from sturdis.access.redis.client import Link
 from sturdis.queues import restore
-from sturdis.redis.client import Link
 
 NEAR_TAIL = 1_500
 

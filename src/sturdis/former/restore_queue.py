@@ -4,21 +4,21 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sturdis.archive.kinds import open_backup
-from sturdis.archive.stores.store import Store
-from sturdis.bullmq.queues import Queue
+from sturdis.access.bullmq.rules import Policy
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.restore.jobs import Choices
 from sturdis.cli.restore.queues import recover_queues
 from sturdis.cli.shared.output import Output
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore.plan import Wanted
+from sturdis.data.restore.queues import run as recover
+from sturdis.data.restore.queues.outcomes import Options
+from sturdis.data.restore.queues.stream import UndoRequest
 from sturdis.former.recovery import Recovered
-from sturdis.jobs.rules import Policy
-from sturdis.reach.reached import Reached
-from sturdis.redis.client import Link
-from sturdis.restore.plan import Wanted
-from sturdis.restore.queues import run as recover
-from sturdis.restore.queues.outcomes import Options
-from sturdis.restore.queues.stream import UndoRequest
+from sturdis.model.bullmq.queues import Queue
 
 
 @dataclass(frozen=True)

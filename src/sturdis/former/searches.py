@@ -3,14 +3,14 @@
 import math
 import time
 
-from sturdis.bullmq import queues
+from sturdis.access.bullmq.queues import LOOKED_AT, FoundNames, FoundQueues, look, named_queues
+from sturdis.access.redis.client import KEYS_A_STEP, Connection, Link, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq import queues
+from sturdis.model.replies import count, strings
 from sturdis.queues import reading
 from sturdis.queues.reading import Names
 from sturdis.queues.table import Sight
-from sturdis.redis.client import KEYS_A_STEP, Connection, Link, ask
-from sturdis.redis.masters import Masters
-from sturdis.redis.queues import LOOKED_AT, FoundNames, FoundQueues, look, named_queues
-from sturdis.replies import count, strings
 
 CLEAN_SEARCH_SECONDS = 10.0
 COMPARISONS = 100_000

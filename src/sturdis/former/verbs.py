@@ -6,19 +6,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sturdis.address import NO_FILES, Tls
-from sturdis.commands import Commands
-from sturdis.spec import Spec
-from sturdis.spec.load import load_spec, load_spec_file
-from sturdis.target import ClusterRequest, TargetRequest
+from sturdis.model.address import NO_FILES, Tls
+from sturdis.model.commands import Commands
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec, load_spec_file
+from sturdis.model.target import ClusterRequest, TargetRequest
 
 if TYPE_CHECKING:
-    from sturdis.apply.plan import Plan, Step
-    from sturdis.apply.run import Applied
-    from sturdis.grow.plan import GrowPlan
-    from sturdis.grow.run import Grown
-    from sturdis.kubernetes.progress import Progress
-    from sturdis.up.deployment import UpRequest
+    from sturdis.access.kubernetes.progress import Progress
+    from sturdis.deploy.apply.plan import Plan, Step
+    from sturdis.deploy.apply.run import Applied
+    from sturdis.deploy.grow.plan import GrowPlan
+    from sturdis.deploy.grow.run import Grown
+    from sturdis.deploy.up.deployment import UpRequest
 
 
 def target_request(
@@ -48,8 +48,8 @@ def cluster_request(  # noqa: PLR0917  as released
 
 
 def up(request: "UpRequest", tell: Callable[[Any], None]) -> int:
-    """Run a deployment on this machine, as `up/run.up` does."""
-    from sturdis.up import run
+    """Run a deployment on this machine, as `deploy/up/run.up` does."""
+    from sturdis.deploy.up import run
 
     return run.up(request, tell)
 
@@ -64,8 +64,8 @@ def apply(
     done: "Callable[[Step], None]" = lambda _step: None,
     waiting: "Callable[[Progress], None]" = lambda _progress: None,
 ) -> "Applied":
-    """Deploy a spec to a cluster, as `apply/run.apply` does."""
-    from sturdis.apply import run
+    """Deploy a spec to a cluster, as `deploy/apply/run.apply` does."""
+    from sturdis.deploy.apply import run
 
     cluster = ClusterRequest(context)
     return run.apply(
@@ -83,8 +83,8 @@ def grow(
     done: "Callable[[Step], None]" = lambda _step: None,
     waiting: "Callable[[Progress], None]" = lambda _progress: None,
 ) -> "Grown":
-    """Grow the volume of a deployment, as `grow/run.grow` does."""
-    from sturdis.grow import run
+    """Grow the volume of a deployment, as `deploy/grow/run.grow` does."""
+    from sturdis.deploy.grow import run
 
     return run.grow(
         ClusterRequest(context),
@@ -109,8 +109,8 @@ class Sized:
 
 def sized(spec_file: Path | None = None, environment: str | None = None) -> Sized:
     """Return the claim of a spec's deployment, and the files that contain its size."""
-    from sturdis.grow import plan
-    from sturdis.render import metadata
+    from sturdis.deploy.grow import plan
+    from sturdis.model.render import metadata
 
     file = load_spec_file(spec_file)
     spec = file.deployment(environment).spec
@@ -120,6 +120,6 @@ def sized(spec_file: Path | None = None, environment: str | None = None) -> Size
 
 def read_new_password(path: Path) -> str:
     """Read the password that `up` is to require."""
-    from sturdis.local import passwords
+    from sturdis.access.local import passwords
 
     return passwords.read_new_password(str(path))

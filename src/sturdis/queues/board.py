@@ -14,12 +14,12 @@ from pathlib import Path
 
 from msgspec import json
 
-from sturdis import system
-from sturdis.address import Address
-from sturdis.commands import shell_command
+from sturdis.access import system
+from sturdis.access.local.ports import LOOPBACK
 from sturdis.errors import MachineError
-from sturdis.local.ports import LOOPBACK
-from sturdis.render import scripts
+from sturdis.model.address import Address
+from sturdis.model.commands import shell_command
+from sturdis.model.render import scripts
 
 PACKAGES = ("@bull-board/express", "bullmq")
 

@@ -9,7 +9,7 @@ exact.
 import re
 from collections.abc import Mapping
 
-from sturdis.jobs.reader import Job
+from sturdis.access.bullmq.reader import Job
 from sturdis.queues.data_filter import UnevaluableError, loads
 
 TEXTS = ("id", "name", "state", "failedReason")

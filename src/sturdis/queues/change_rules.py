@@ -5,17 +5,17 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from sturdis.bullmq.queues import Pause, Queue
+from sturdis.access.bullmq import pausing, releases
+from sturdis.access.redis.client import Link
 from sturdis.errors import UsageError
-from sturdis.invocation import sturdis
-from sturdis.jobs import pausing, releases
+from sturdis.model.bullmq.queues import Pause, Queue
+from sturdis.model.replies import text
 from sturdis.queues import find, log, lookup
 from sturdis.queues.changes import Action, Change
 from sturdis.queues.find import Search, Selection, Unevaluated
 from sturdis.queues.undo_file import Export
-from sturdis.redis.client import Link
-from sturdis.replies import text
-from sturdis.units import joined, printable
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import joined, printable
 
 DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
     "retry": ("failed",),

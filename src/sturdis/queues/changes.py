@@ -9,15 +9,15 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis import former
-from sturdis.bullmq.queues import FINISHED, Queue
+from sturdis.access.bullmq import history, lists, reader, scripts
+from sturdis.access.bullmq.lists import WINDOW, ListCursor
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link, RefusedError
 from sturdis.errors import TargetError
-from sturdis.jobs import history, lists, reader, scripts
-from sturdis.jobs.lists import WINDOW, ListCursor
+from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.replies import Reply, strings, text
 from sturdis.queues import lookup
 from sturdis.queues.undo_file import Export
-from sturdis.redis import budget
-from sturdis.redis.client import Link, RefusedError
-from sturdis.replies import Reply, strings, text
 
 AT_ONCE = 100
 """Jobs changed per script call. It is small because a script blocks other clients."""

@@ -7,19 +7,19 @@ from functools import partial
 from msgspec import Struct, field
 
 from sturdis import former
-from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
-from sturdis.jobs import discovery, lists
+from sturdis.access.bullmq import discovery, lists, search
+from sturdis.access.bullmq.search import Progress
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
+from sturdis.model.replies import count, text
 from sturdis.queues import changes, memory, reading
 from sturdis.queues.changes import Step
 from sturdis.queues.memory import MemoryUse
 from sturdis.queues.undo_file import Export
-from sturdis.redis import keyspace, search
-from sturdis.redis.client import Link, ask
-from sturdis.redis.fallbacks import key_sizes
-from sturdis.redis.masters import Masters
-from sturdis.redis.search import Progress
-from sturdis.replies import count, text
 
 MEASURED = 100
 """Memory is estimated for this many queues: those with the most jobs to delete."""

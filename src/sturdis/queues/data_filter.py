@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from sturdis.errors import UsageError
-from sturdis.units import printable
+from sturdis.text.units import printable
 
 
 class UnevaluableError(Exception):

@@ -4,20 +4,19 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis.bullmq.failures import FailureGroup, failed_job, grouped
-from sturdis.bullmq.layout import SCHEDULED
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.bullmq.schedulers import judge
-from sturdis.jobs import discovery, failed, lists
-from sturdis.jobs.export_format import SCORED
-from sturdis.local import clock
+from sturdis.access.bullmq import discovery, failed, lists, schedulers, search
+from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.bullmq.queues import WorkerConnection
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.failures import FailureGroup, failed_job, grouped
+from sturdis.model.bullmq.layout import SCHEDULED
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.bullmq.schedulers import judge
+from sturdis.model.replies import Reply, count, strings, text
 from sturdis.queues.export_jobs import LISTS
-from sturdis.redis import schedulers, search
-from sturdis.redis.client import Link, ask
-from sturdis.redis.masters import Masters
-from sturdis.redis.queues import WorkerConnection
-from sturdis.replies import Reply, count, strings, text
 
 LATEST = 1_000
 """Maximum number of jobs that are read from the completed or the active state."""

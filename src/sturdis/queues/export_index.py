@@ -4,9 +4,9 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from sturdis.bullmq.queues import Queue
-from sturdis.bullmq.text import to_bytes, to_text
-from sturdis.jobs.reader import BATCH
+from sturdis.access.bullmq.reader import BATCH
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 SCHEMA = """
 CREATE TABLE jobs (queue, id, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;

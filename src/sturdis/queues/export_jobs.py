@@ -12,18 +12,25 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from sturdis.bullmq import layout
-from sturdis.bullmq.keys import ONLY_OF_BULLMQ, RESERVED, common_prefix
-from sturdis.bullmq.layout import Role
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs.export_file import ExportFile
-from sturdis.jobs.export_format import ORPHANED, WHOLE, WHOLE_FORMAT, JobLine, to_bytes, to_text
-from sturdis.jobs.lists import ListWalk, without_markers
-from sturdis.jobs.reader import BATCH, ReadJob, read_jobs, skipping_large
-from sturdis.jobs.releases import BULL
+from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq.export_format import (
+    ORPHANED,
+    WHOLE,
+    WHOLE_FORMAT,
+    JobLine,
+    to_bytes,
+    to_text,
+)
+from sturdis.access.bullmq.lists import ListWalk, without_markers
+from sturdis.access.bullmq.reader import BATCH, ReadJob, read_jobs, skipping_large
+from sturdis.access.bullmq.releases import BULL
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, steps
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.keys import ONLY_OF_BULLMQ, RESERVED, common_prefix
+from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.export_index import Index, Listing, Ranked
-from sturdis.redis import budget
-from sturdis.redis.client import KEYS_A_STEP, Link, ask, steps
 
 LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
 """The list states with their key suffixes, in the order that jobs move, so a walk misses none."""

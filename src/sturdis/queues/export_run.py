@@ -6,24 +6,24 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.bullmq import layout
-from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.layout import Role
-from sturdis.bullmq.queues import Queue, QueueSnapshot
-from sturdis.jobs import discovery
-from sturdis.jobs.export_file import ExportFile
-from sturdis.jobs.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
-from sturdis.jobs.reader import expiry, read_keys, scan_members, to_fields
-from sturdis.jobs.releases import BULL
-from sturdis.jobs.spill import spill
+from sturdis.access.bullmq import discovery
+from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
+from sturdis.access.bullmq.reader import expiry, read_keys, scan_members, to_fields
+from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.schedulers import due_times
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link, ask, checked
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.replies import Reply
 from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.redis import budget, keyspace
-from sturdis.redis.client import Link, ask, checked
-from sturdis.redis.masters import Masters
-from sturdis.redis.schedulers import due_times
-from sturdis.replies import Reply
-from sturdis.units import counted
+from sturdis.text.units import counted
 
 SCHEDULER_ATTEMPTS = 50
 """Reads of a scheduler without a next job: older releases add that job in a second command."""

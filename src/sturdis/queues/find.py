@@ -10,19 +10,19 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis import former
-from sturdis.bullmq.queues import Queue
-from sturdis.bullmq.signature import headline, signature, signature_id
-from sturdis.jobs import discovery, lists, reader
-from sturdis.jobs.failed import error_of
-from sturdis.jobs.reader import Job
+from sturdis.access.bullmq import discovery, lists, reader
+from sturdis.access.bullmq.failed import error_of
+from sturdis.access.bullmq.reader import Job
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.signature import headline, signature, signature_id
 from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action
 from sturdis.queues.data_filter import DataFilter, UnevaluableError
 from sturdis.queues.undo_file import Export
 from sturdis.queues.where import Condition
-from sturdis.redis import budget, keyspace
-from sturdis.redis.client import Link
-from sturdis.redis.masters import Masters
 
 SEARCHED_AT_ONCE = 200
 """Jobs read per step; small, so that other clients are not delayed. See `python -m bench.find`."""

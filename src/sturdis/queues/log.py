@@ -7,9 +7,10 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from sturdis import formats, system
-from sturdis.jobs.export_format import encode
-from sturdis.local import running
+from sturdis.access import system
+from sturdis.access.bullmq.export_format import encode
+from sturdis.access.local import running
+from sturdis.model import formats
 
 
 def path() -> Path:

@@ -5,15 +5,15 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.bullmq.keys import STATES
-from sturdis.bullmq.queues import Queue
+from sturdis.access.bullmq import discovery, lists, reader
+from sturdis.access.bullmq.reader import Job
+from sturdis.access.redis.client import Link, ask
 from sturdis.errors import UsageError
-from sturdis.invocation import sturdis
-from sturdis.jobs import discovery, lists, reader
-from sturdis.jobs.reader import Job
-from sturdis.redis.client import Link, ask
-from sturdis.replies import text
-from sturdis.units import printable
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import text
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import printable
 
 AT_ONCE = 2_000
 """Entries of a list that are read in one step. LPOS would block the server for the whole list."""

@@ -7,18 +7,19 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from sturdis import providers
-from sturdis.bullmq import keys
-from sturdis.bullmq.keys import STATES, State
-from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
-from sturdis.facts import Unseen
-from sturdis.redis import keyspace, queues
-from sturdis.redis.client import Link, RefusedError, ask, info
-from sturdis.redis.fallbacks import key_sizes
-from sturdis.redis.masters import Masters
-from sturdis.redis.queues import FoundQueues
-from sturdis.replies import count, counted_memory, number, text, texts
-from sturdis.units import human_bytes, printable
+from sturdis.access.bullmq import queues
+from sturdis.access.bullmq.queues import FoundQueues
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask, info
+from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.access.redis.masters import Masters
+from sturdis.model import providers
+from sturdis.model.bullmq import keys
+from sturdis.model.bullmq.keys import STATES, State
+from sturdis.model.bullmq.queues import MemoryShare, Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import count, counted_memory, number, text, texts
+from sturdis.text.units import human_bytes, printable
 
 ENOUGH_PERCENT = 70
 """Cleaning may stop at this percentage of maxmemory; the check `memory.used` warns above 80."""

@@ -8,16 +8,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from sturdis import former
-from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
-from sturdis.local import clock
-from sturdis.metrics import queues as figures
+from sturdis.access.bullmq import queues, search
+from sturdis.access.bullmq.search import SAMPLE
+from sturdis.access.local import clock
+from sturdis.access.metrics import queues as figures
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
+from sturdis.model.replies import ErrorReply, count
 from sturdis.queues.table import Sight
-from sturdis.redis import keyspace, queues, search
-from sturdis.redis.client import Link, RefusedError, ask
-from sturdis.redis.masters import Masters
-from sturdis.redis.search import SAMPLE
-from sturdis.replies import ErrorReply, count
 
 
 class Names(Struct, frozen=True):

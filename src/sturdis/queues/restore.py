@@ -5,20 +5,21 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from sturdis import formats, former
-from sturdis.jobs import restore_file
-from sturdis.jobs.export_format import FixLine, encode
-from sturdis.jobs.restore import run
-from sturdis.jobs.restore.conflicts import Conflict
-from sturdis.jobs.restore.destination import BATCH, SavedJob
-from sturdis.jobs.restore.run import Restored
-from sturdis.jobs.restore.targets import Options, destinations, targets
-from sturdis.jobs.restore_file import KeptJobs, Saved, queue_of, read
-from sturdis.local import clock
+from sturdis import former
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.export_format import FixLine, encode
+from sturdis.access.bullmq.restore import run
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.destination import BATCH, SavedJob
+from sturdis.access.bullmq.restore.run import Restored
+from sturdis.access.bullmq.restore.targets import Options, destinations, targets
+from sturdis.access.bullmq.restore_file import KeptJobs, Saved, queue_of, read
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.model import formats
 from sturdis.queues import log
 from sturdis.queues.repair import undo as repair_undo
-from sturdis.redis.client import Link
-from sturdis.redis.masters import Masters
 
 __all__ = ["KeptJobs", "Restored", "Saved", "SavedJob", "destinations", "read", "restore"]
 

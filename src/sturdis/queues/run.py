@@ -6,20 +6,20 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from sturdis.address import Address
-from sturdis.bullmq.coverage import Coverage
-from sturdis.commands import PLAIN
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.search import Progress
+from sturdis.access.local import clock
+from sturdis.access.reach import failover
+from sturdis.access.reach.server import Reached, enter
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
-from sturdis.jobs import scripts
-from sturdis.local import clock
+from sturdis.model.address import Address
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.commands import PLAIN
+from sturdis.model.target import ResolvedTarget
 from sturdis.queues import reading, table
 from sturdis.queues.table import Row, Sight
-from sturdis.reach import failover
-from sturdis.reach.server import Reached, enter
-from sturdis.redis.client import Link
-from sturdis.redis.masters import Masters
-from sturdis.redis.search import Progress
-from sturdis.target import ResolvedTarget
 
 SEARCH_SECONDS = 10.0
 """Time limit of the search for queues; enough for about ten million keys."""

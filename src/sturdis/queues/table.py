@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.queues import Queue, QueueFigures, unfinished
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue, QueueFigures, unfinished
 
 SLOW_SECONDS = 60
 """A queue counts as `behind` once its next waiting job is this old."""

@@ -6,12 +6,12 @@ import secrets
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from sturdis import formats
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs.export_file import LineFile, reported
-from sturdis.jobs.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
-from sturdis.jobs.reader import Job
-from sturdis.local.files import sync_folder
+from sturdis.access.bullmq.export_file import LineFile, reported
+from sturdis.access.bullmq.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
+from sturdis.access.bullmq.reader import Job
+from sturdis.access.local.files import sync_folder
+from sturdis.model import formats
+from sturdis.model.bullmq.queues import Queue
 
 
 class Export(contextlib.AbstractContextManager["Export"]):

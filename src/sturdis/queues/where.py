@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from sturdis import installation
+from sturdis.access import installation
+from sturdis.access.bullmq.reader import Job
 from sturdis.errors import UsageError
-from sturdis.jobs.reader import Job
 from sturdis.queues import cel_values
 from sturdis.queues.cel_values import DISTINCT, NEAREST, Substitution
 from sturdis.queues.data_filter import UnevaluableError
-from sturdis.units import shortened
+from sturdis.text.units import shortened
 
 if TYPE_CHECKING:
     from cel_expr_python import cel

@@ -12,17 +12,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sturdis import replies
-from sturdis.address import Address
+from sturdis.access.kubernetes.api import Cluster as Api
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis.client import Link
 from sturdis.drill.cluster import deployment
 from sturdis.drill.events import Event, Killed, Served
 from sturdis.drill.scenario import Figures
-from sturdis.kubernetes.api import Cluster as Api
-from sturdis.kubernetes.port_forward import PortForward
-from sturdis.manifests import POD, Ref
-from sturdis.redis.client import Link
-from sturdis.render import metadata
-from sturdis.servers import REDIS_PORT
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.manifests import POD, Ref
+from sturdis.model.render import metadata
+from sturdis.model.servers import REDIS_PORT
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import Deployed
 

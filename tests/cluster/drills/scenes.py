@@ -20,7 +20,7 @@ from sturdis.drill.report import Choices
 from sturdis.drill.scenario import Figures, LoadSpec, Scenario, SteadyState
 from sturdis.drill.stage import DrillRun, Fault, Stage
 from sturdis.drill.verdict import Outcome
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.cluster.drills.faulty import Faulty
 from tests.cluster.machine.places import HOOKS
 from tests.support.running import sturdis

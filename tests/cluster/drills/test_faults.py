@@ -11,7 +11,7 @@ from sturdis.drill.faults.memory import clean
 from sturdis.drill.ledger import Fate
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.stage import QUEUES, DrillRun
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.cluster.drills.faulty import TornAndKilled, faulty, now
 from tests.cluster.drills.scenes import (
     LOAD,

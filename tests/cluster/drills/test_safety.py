@@ -12,7 +12,7 @@ import pytest
 from sturdis.drill.cluster import deployment
 from sturdis.drill.fault_options import NodeCrash
 from sturdis.errors import DrillError
-from sturdis.report import Verdict
+from sturdis.model.report import Verdict
 from tests.cluster.drills.faulty import Faulty, faulty
 from tests.cluster.drills.scenes import SCENARIO, Act, act, drill, left, typed, under_load
 from tests.support.running import STURDIS, sturdis

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis.local import binaries as servers
+from sturdis.access.local import binaries as servers
 from tests.cluster.machine import archives, python_image
 from tests.cluster.machine.archives import Config, Layer
 from tests.cluster.machine.places import CACHE, ROOT, TRIXIE, MachineError, key_of

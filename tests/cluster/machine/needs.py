@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from sturdis.local import binaries
+from sturdis.access.local import binaries
 from tests.cluster.machine.places import ROOT, TRIXIE, MachineError
 
 PACKAGES = {

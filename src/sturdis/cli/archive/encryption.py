@@ -5,13 +5,13 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from sturdis.archive import keys, lease
-from sturdis.archive.layout import shown_time
-from sturdis.archive.stores import encryption, key_periods
-from sturdis.archive.stores.encryption import Coverage, EarlierKeys
-from sturdis.archive.stores.store import Store
-from sturdis.commands import PLAIN
-from sturdis.local import clock
+from sturdis.access.local import clock
+from sturdis.data.archive import keys, lease
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores.encryption import Coverage, EarlierKeys
+from sturdis.data.archive.stores.store import Store
+from sturdis.model.commands import PLAIN
 
 
 def values(store: Store) -> dict[str, object]:

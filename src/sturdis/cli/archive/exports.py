@@ -6,19 +6,19 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from sturdis.archive import notices
-from sturdis.archive.exports import cost
-from sturdis.archive.exports.backup import content, describe_proof, limits, record_values
-from sturdis.archive.exports.run import Exported, Exporter, Lost, Missed, Notice
-from sturdis.archive.heartbeat import Beat, beating
-from sturdis.archive.stores.opening import open_store
-from sturdis.archive.stream.writer.maintenance import Policy
+from sturdis.access.local import ports, signals
+from sturdis.access.reach.server import at_address
 from sturdis.cli.archive.notices import cost_lines, cost_values, printing
 from sturdis.cli.shared.output import Output
+from sturdis.data.archive import notices
+from sturdis.data.archive.exports import cost
+from sturdis.data.archive.exports.backup import content, describe_proof, limits, record_values
+from sturdis.data.archive.exports.run import Exported, Exporter, Lost, Missed, Notice
+from sturdis.data.archive.heartbeat import Beat, beating
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.maintenance import Policy
 from sturdis.errors import SturdisError
-from sturdis.local import ports, signals
-from sturdis.reach.server import at_address
-from sturdis.target import TargetRequest
+from sturdis.model.target import TargetRequest
 
 POLL_SECONDS = 0.2
 
@@ -83,7 +83,7 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
 
 @contextmanager
 def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterator[None]:
-    from sturdis.metrics.http import MetricsServer
+    from sturdis.access.metrics.http import MetricsServer
 
     try:
         listener = socket.create_server((host, port))

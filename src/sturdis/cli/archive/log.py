@@ -5,16 +5,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis import units
 from sturdis.cli.archive.options import store_options
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
+from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.archive.log import Logged
-    from sturdis.archive.stream.parsing import StreamCommand
+    from sturdis.data.archive.log import Logged
+    from sturdis.data.archive.stream.parsing import StreamCommand
 
 
 @click.command("log", cls=FoldingCommand)
@@ -41,10 +41,10 @@ def log_command(
     An obliterate, drain, clean, flush or deletion of a queue's keys takes one line. Each line
     begins with the time and the position just before it, which `restore --to` takes.
     """
-    from sturdis.archive import log
-    from sturdis.archive.layout import shown_time
-    from sturdis.archive.stream.loss.deletions import Event
-    from sturdis.archive.stream.parsing import NOISE
+    from sturdis.data.archive import log
+    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.stream.loss.deletions import Event
+    from sturdis.data.archive.stream.parsing import NOISE
 
     wants_commands = raw or job is not None or name is not None
     if accidents and wants_commands:
@@ -85,7 +85,7 @@ def _logged_values(entry: "Logged") -> dict[str, object]:
 
 
 def _logged_text(entry: "Logged") -> str:
-    from sturdis.archive.layout import shown_time
+    from sturdis.data.archive.layout import shown_time
 
     words = (word.decode(errors="backslashreplace") for word in entry.command.words)
     shown = " ".join(units.printable(word) for word in words)

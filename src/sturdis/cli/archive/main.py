@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis import units
 from sturdis.cli.archive import missing as archive_missing
 from sturdis.cli.archive.log import log_command
 from sturdis.cli.archive.options import Source, source_options, store_options
@@ -15,11 +14,12 @@ from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_opt
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import Days, show_copying
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.commands import PLAIN
 from sturdis.errors import UsageError
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.archive.prune import Expired
+    from sturdis.data.archive.prune import Expired
 
 
 @click.group(cls=FoldingGroup)
@@ -50,8 +50,8 @@ def status_command(output: Output, source: Source) -> int:
 
     With exports: the last one is missing, the next is overdue, or lost jobs are not back.
     """
-    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
 
     target = source.server_if_known(output, "status")
     return backup.status(output, open_backup(source.store), target)
@@ -74,8 +74,8 @@ def accept_command(output: Output, store: str, queue: tuple[str, ...], point: st
     `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
     jobs are pruned once they leave the retention.
     """
-    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
 
     backup.accept(output, open_backup(store), queue, point)
 
@@ -86,8 +86,8 @@ def accept_command(output: Output, store: str, queue: tuple[str, ...], point: st
 @click.pass_obj
 def list_command(output: Output, store: str) -> None:
     """List the time ranges that can be restored."""
-    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
 
     backup.list_points(output, open_backup(store))
 
@@ -103,8 +103,8 @@ def verify_command(output: Output, store: str) -> int:
     archiver has taken a new snapshot, which it does by itself. Exit status 3: no damage was found,
     but some objects need a key that was not given.
     """
-    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
 
     return backup.verify(output, open_backup(store))
 
@@ -125,8 +125,8 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
     state. Exit status 1: they differ. The result is stored for `archive status`. Of exports, the
     last is restored and compared with its own counts.
     """
-    from sturdis.archive.kinds import open_backup
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
 
     target = source.server(output, "prove")
     return backup.prove(output, open_backup(source.store), target, server)
@@ -146,8 +146,8 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 
     It is made on this machine from the archive; the live server is not involved.
     """
-    from sturdis.archive.layout import shown_time
-    from sturdis.restore import snapshot
+    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.restore import snapshot
 
     stored = snapshot.make(store, server, show_copying)
     if output.json:
@@ -180,10 +180,10 @@ def prune_command(
     """
     import msgspec
 
-    from sturdis.archive.kinds import open_backup
-    from sturdis.archive.layout import shown_time
-    from sturdis.archive.prune import DAY_MS
     from sturdis.cli.archive import results as backup
+    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.prune import DAY_MS
 
     if (keep is None) == (days is None) or keep == 0:
         why = "exactly one of --keep and --days is needed, with a time above zero"

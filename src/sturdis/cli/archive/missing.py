@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from sturdis import units
+from sturdis.access.local import clock
 from sturdis.cli.shared import in_cluster
 from sturdis.cli.shared.options import (
     AGE,
@@ -20,16 +20,16 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output, hanging, paint
 from sturdis.cli.shared.progress import show_copying
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.commands import PLAIN
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.invocation import sturdis
-from sturdis.local import clock
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.archive.advice import Advice
-    from sturdis.restore.queues.missing import Group, Report
+    from sturdis.data.archive.advice import Advice
+    from sturdis.data.restore.queues.missing import Group, Report
 
 SHOWN = 5
 """Ids that are printed for each state; JSON has all."""
@@ -95,13 +95,13 @@ def command(
     a flush. Those that are back on TARGET are left out. Exits with 1 if jobs or schedulers are
     missing, or `status` reports a loss.
     """
-    from sturdis.archive.advice import Advice
-    from sturdis.archive.kinds import open_backup
+    from sturdis.access.bullmq.rules import Policy
+    from sturdis.access.local import signals
+    from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.queues import wait_for_archiver
-    from sturdis.jobs.rules import Policy
-    from sturdis.local import signals
-    from sturdis.reach.server import at_address
-    from sturdis.restore.queues import missing, missing_exports
+    from sturdis.data.archive.advice import Advice
+    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.restore.queues import missing, missing_exports
 
     policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
@@ -164,8 +164,8 @@ def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
 def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator[str]":
     from itertools import groupby
 
-    from sturdis.archive.layout import shown_time
     from sturdis.cli.restore.queues import fate_lines
+    from sturdis.data.archive.layout import shown_time
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)

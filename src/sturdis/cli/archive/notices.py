@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs, to_builtins
 
-from sturdis import units
-from sturdis.archive import notices
-from sturdis.archive.layout import shown_time
-from sturdis.archive.notices import Notice
 from sturdis.cli.shared.output import Output, labelled, paint
-from sturdis.pasteable import commands_last
+from sturdis.data.archive import notices
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.notices import Notice
+from sturdis.text import units
+from sturdis.text.pasteable import commands_last
 
 if TYPE_CHECKING:
-    from sturdis.archive.cost import Estimate
+    from sturdis.data.archive.cost import Estimate
 
 EVENTS: Mapping[type[Notice], str] = {
     notices.Unguarded: "archive-unguarded",

@@ -19,7 +19,7 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 
 if TYPE_CHECKING:
-    from sturdis.target import TargetRequest
+    from sturdis.model.target import TargetRequest
 
 
 @dataclass(frozen=True)

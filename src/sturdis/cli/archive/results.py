@@ -5,17 +5,17 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from sturdis import units
-from sturdis.archive.interface import Backup, Point, Status
-from sturdis.archive.prune import Expired
+from sturdis.access.local import clock
+from sturdis.access.reach.server import at_address
 from sturdis.cli.archive import encryption as archive_encryption
 from sturdis.cli.shared.output import Output, hanging, is_terminal, paint
 from sturdis.cli.shared.progress import LiveLine, show_copying, shown_meanwhile
+from sturdis.data.archive.interface import Backup, Point, Status
+from sturdis.data.archive.prune import Expired
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
-from sturdis.invocation import sturdis
-from sturdis.local import clock
-from sturdis.reach.server import at_address
-from sturdis.target import TargetRequest
+from sturdis.model.target import TargetRequest
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 SHOWN = 10
 """Maximum number of restore points that `archive list` prints; JSON has all."""
@@ -111,7 +111,7 @@ def _verified_text(point: Point) -> str:
 
 def prove(output: Output, backup: Backup, target: TargetRequest, program: str | None) -> int:
     """Test-restore the latest point, print the result, and return the exit status."""
-    from sturdis.restore.proofs import of_backup
+    from sturdis.data.restore.proofs import of_backup
 
     result = of_backup(backup, target, program, show_copying)
     if output.json:

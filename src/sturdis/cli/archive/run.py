@@ -17,9 +17,9 @@ from sturdis.cli.shared.urls import heartbeat_url
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.archive.heartbeat import Beat
-    from sturdis.archive.notices import Notice
-    from sturdis.archive.stream.writer.maintenance import Policy
+    from sturdis.data.archive.heartbeat import Beat
+    from sturdis.data.archive.notices import Notice
+    from sturdis.data.archive.stream.writer.maintenance import Policy
 
 LONGEST_WAIT_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
@@ -131,7 +131,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     With --exports it only reads, and covers the queues alone, on all masters. It follows their
     events, and stores each new job within a second. Only queues can be restored from such a store.
     """
-    from sturdis.archive.stream.writer.maintenance import Policy
+    from sturdis.data.archive.stream.writer.maintenance import Policy
 
     ctx = click.get_current_context()
     _refuse_ineffective(ctx.params)
@@ -158,7 +158,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
 def _beat(typed: str | None) -> "Beat | None":
     if (url := heartbeat_url(typed, HEARTBEAT_VARIABLE)) is None:
         return None
-    from sturdis.watch.delivery import Webhook
+    from sturdis.health.watch.delivery import Webhook
 
     return Webhook(url, "the URL of the heartbeat").beat
 
@@ -167,8 +167,8 @@ def _follow_if_possible(
     output: Output, source: Source, policy: "Policy | None", options: Mapping[str, Any]
 ) -> bool:
     """Archive the replication stream; return False if exports are to take its place."""
-    from sturdis.archive.exports import storage
-    from sturdis.archive.stores.opening import open_store
+    from sturdis.data.archive.exports import storage
+    from sturdis.data.archive.stores.opening import open_store
 
     needs_replica = options["serve"] is not None or options["max_loss"] is not None
     try:
@@ -208,8 +208,8 @@ def _follow(
 ) -> None:
     import threading
 
-    from sturdis.archive import run
-    from sturdis.local import signals
+    from sturdis.access.local import signals
+    from sturdis.data.archive import run
 
     if every > LONGEST_WAIT_SECONDS:
         why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f} s"
@@ -224,7 +224,7 @@ def _follow(
                 maintenance=policy, expect=expect, beat=beat, patience=PATIENCE_SECONDS,
             )  # fmt: skip
         else:
-            from sturdis.restore import serving
+            from sturdis.data.restore import serving
 
             serving.run(
                 request, store, notify, stop, port=serve, authority=cluster_ca, every=every,
@@ -235,9 +235,9 @@ def _follow(
 
 def _printing(output: Output, every: float) -> "Callable[[Notice], None]":
     """Return a function that prints notices, and the costs once the server is followed."""
-    from sturdis.archive import cost
-    from sturdis.archive.notices import Followed
     from sturdis.cli.archive.notices import cost_lines, cost_values, printing
+    from sturdis.data.archive import cost
+    from sturdis.data.archive.notices import Followed
 
     show, has_begun = printing(output, segments=True), False
 

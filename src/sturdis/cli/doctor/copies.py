@@ -5,19 +5,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis import system
-from sturdis.bullmq.text import escaped
+from sturdis.access import system
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.units import printable
+from sturdis.model.bullmq.text import escaped
+from sturdis.text.units import printable
 
 if TYPE_CHECKING:
-    from sturdis.doctor.mend.copies import Compared
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.health.doctor.mend.copies import Compared
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 SHOWN = 10
 """Most jobs or keys of a copy that are named; --json has all."""
@@ -34,10 +34,10 @@ def compare(
 ) -> int:
     """Run `--copies`, and return the exit status."""
     system.require_posix("comparing copies")
-    from sturdis.doctor.members import PUT_BACK
-    from sturdis.doctor.mend import copies
-    from sturdis.local.temporary import temporary_folder
-    from sturdis.reach.server import reach
+    from sturdis.access.local.temporary import temporary_folder
+    from sturdis.access.reach.server import reach
+    from sturdis.health.doctor.members import PUT_BACK
+    from sturdis.health.doctor.mend import copies
 
     paths, results = copies.find(folder), []
     with reach(_without_dotenv(request), spec, reads_only=True) as server:
@@ -92,7 +92,7 @@ def _values(copy: "Compared") -> dict[str, object]:
 
 def _without_dotenv(request: "TargetRequest | ClusterRequest") -> "TargetRequest | ClusterRequest":
     """Rule `.env` out for `--copies`, which only reads the server, but then deletes files."""
-    from sturdis.target import TargetRequest
+    from sturdis.model.target import TargetRequest
 
     return replace(request, on_dotenv=None) if isinstance(request, TargetRequest) else request
 

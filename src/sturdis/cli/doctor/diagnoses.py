@@ -11,13 +11,13 @@ from sturdis.cli.shared import findings
 from sturdis.cli.shared.findings import Entry
 from sturdis.cli.shared.ignore import Subject
 from sturdis.cli.shared.output import Output
-from sturdis.doctor.catalog import Trait, ids_with
-from sturdis.doctor.diagnosis import OTHER_ERRORS, Diagnoses, Diagnosis, ids_of
-from sturdis.doctor.judge.expected import split_hint
-from sturdis.facts import Unseen
-from sturdis.ignore import UNSEEN, unseen_ids
-from sturdis.units import counted, lasting, listed
-from sturdis.verify.checks import CHECKS
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import OTHER_ERRORS, Diagnoses, Diagnosis, ids_of
+from sturdis.health.doctor.judge.expected import split_hint
+from sturdis.health.verify.checks import CHECKS
+from sturdis.model.facts import Unseen
+from sturdis.model.ignore import UNSEEN, unseen_ids
+from sturdis.text.units import counted, lasting, listed
 
 QUEUES_SHOWN = 5
 """If more queues than this share a problem, only the first is described in full."""

@@ -12,13 +12,13 @@ from sturdis.cli.shared.ignore import with_spec
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.errors import UsageError
-from sturdis.invocation import sturdis
-from sturdis.units import listed, printable
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import listed, printable
 
 if TYPE_CHECKING:
-    from sturdis.doctor.diagnosis import Diagnoses
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.health.doctor.diagnosis import Diagnoses
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 STANDARD_INPUT = "-"
 
@@ -34,8 +34,8 @@ def diagnose(
     expect: Sequence[str] = (),
 ) -> "Diagnoses":
     """Return the problems in a log, and those of the server if there is one."""
-    from sturdis.doctor.logs import run
-    from sturdis.target import TargetRequest
+    from sturdis.health.doctor.logs import run
+    from sturdis.model.target import TargetRequest
 
     if isinstance(request, TargetRequest) and request.dotenv:
         again = f"{sturdis()} doctor ADDRESS --logs FILE"

@@ -31,13 +31,13 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import WaitingLine, shown_meanwhile
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK, UsageError
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.doctor.judge.nodes import NodeOffPlan
-    from sturdis.doctor.run import MovedPod
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.health.doctor.judge.nodes import NodeOffPlan
+    from sturdis.health.doctor.run import MovedPod
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 
 @click.command(cls=TargetCommand)
@@ -156,9 +156,9 @@ def _examine(
     verbose: bool,
     now: bool,
 ) -> int:
+    from sturdis.access.local import files
     from sturdis.cli.doctor import diagnoses
-    from sturdis.doctor import run
-    from sturdis.local import files
+    from sturdis.health.doctor import run
 
     if logs:
         result = doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
@@ -171,7 +171,7 @@ def _examine(
             if html is None:
                 result = examine()
             else:
-                from sturdis.watch.page import snapshot
+                from sturdis.health.watch.page import snapshot
 
                 result, page = snapshot.examined(examine, None if data else request, spec, archive)
     warn_of_unused(output, ignore, diagnoses.subjects(result))
@@ -254,7 +254,7 @@ class DoctorOptions:
 
 def _no_server() -> "TargetRequest":
     """Return a placeholder target for `--data`, which connects to no server."""
-    from sturdis.target import TargetRequest
+    from sturdis.model.target import TargetRequest
 
     return TargetRequest()
 
@@ -265,7 +265,7 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
     Raises:
         UsageError: `usage`: none is named.
     """
-    from sturdis.target import ClusterRequest
+    from sturdis.model.target import ClusterRequest
 
     if isinstance(request, ClusterRequest):
         return request
@@ -286,7 +286,7 @@ def _declare_off(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     line, agreed_plans = WaitingLine(output), []
 
@@ -344,7 +344,7 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
 def _declare_returned(
     output: Output, request: "ClusterRequest", spec: "Spec | None", node: str, *, dry_run: bool
 ) -> int:
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     changed = run.declare_returned(request, spec, node=node, dry_run=dry_run)
     if dry_run and changed:
@@ -361,7 +361,7 @@ def _declare_returned(
 def _promote(
     output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str, *, dry_run: bool
 ) -> int:
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     run.promote(request, spec, pod=pod, dry_run=dry_run)
     if dry_run:

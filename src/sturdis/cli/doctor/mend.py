@@ -12,13 +12,13 @@ from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
 
 if TYPE_CHECKING:
-    from sturdis.bullmq.coverage import Coverage
-    from sturdis.doctor.mend.append_only import SwitchOnPlan
-    from sturdis.doctor.mend.cleanup import CleanupPlan, Freed
-    from sturdis.doctor.mend.heal import HealPlan
-    from sturdis.reach.reached import Reached
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.access.reach.reached import Reached
+    from sturdis.health.doctor.mend.append_only import SwitchOnPlan
+    from sturdis.health.doctor.mend.cleanup import CleanupPlan, Freed
+    from sturdis.health.doctor.mend.heal import HealPlan
+    from sturdis.model.bullmq.coverage import Coverage
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 
 class Change(ExitStack):
@@ -75,7 +75,7 @@ class Change(ExitStack):
             announce(self._output, self._server)
         self._output.text(str(plan), err=True)
         if self._dry_run:
-            from sturdis.doctor.run import PlanOnly
+            from sturdis.health.doctor.run import PlanOnly
 
             self._is_announced = True
             self.plans.append(str(plan))
@@ -125,7 +125,7 @@ def switch_on(
     dry_run: bool = False,
 ) -> int:
     """Run `--append-only`, and return the exit status."""
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
         try:
@@ -173,7 +173,7 @@ def heal(
     dry_run: bool = False,
 ) -> int:
     """Run `--heal`, and return the exit status."""
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
         try:
@@ -217,7 +217,7 @@ def free_memory(
     dry_run: bool = False,
 ) -> int:
     """Run `--free-memory`, and return the exit status."""
-    from sturdis.doctor import run
+    from sturdis.health.doctor import run
 
     with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
         try:

@@ -38,8 +38,8 @@ def board(
 
     It only reads unless --write is given. Anyone with the URL can see all jobs.
     """
+    from sturdis.access.reach import failover
     from sturdis.queues import board as serving
-    from sturdis.reach import failover
 
     command = serving.command(modules)
     with place.reached(output, target, "queues board", reads_only=not writes) as server:

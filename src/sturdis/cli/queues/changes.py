@@ -18,13 +18,13 @@ from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.commands import Commands
-from sturdis.units import human_bytes, printable
+from sturdis.model.commands import Commands
+from sturdis.text.units import human_bytes, printable
 
 if TYPE_CHECKING:
-    from sturdis.bullmq.queues import Queue
+    from sturdis.access.redis.client import Link
+    from sturdis.model.bullmq.queues import Queue
     from sturdis.queues.clean import Cleaned, CleanPlan, Part
-    from sturdis.redis.client import Link
 
 SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
@@ -165,7 +165,7 @@ def clean(
     Works when memory is full. Without a QUEUE it cleans all queues. Unfinished jobs are never
     deleted, nor are children that their parent waits for.
     """
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import clean as cleaning
 
     names = [named(queue) for queue in queues]
@@ -195,10 +195,10 @@ def _clean(
     until_free: bool,
 ) -> None:
     """Carry out a plan, and print and log what was deleted, also if it is interrupted."""
+    from sturdis.access.redis.masters import Masters
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
     from sturdis.queues.undo_file import Export
-    from sturdis.redis.masters import Masters
 
     log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
     line = LiveLine()

@@ -13,13 +13,13 @@ from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, wi
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal, paint
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.units import human_bytes
+from sturdis.text.units import human_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from sturdis.bullmq.problems import Cure, Problem
-    from sturdis.commands import Commands
+    from sturdis.model.bullmq.problems import Cure, Problem
+    from sturdis.model.commands import Commands
     from sturdis.queues.check.run import Report
 
 SHOWN = 3
@@ -46,8 +46,8 @@ def check(
     Accounts for every key of the named queues, or of all, and changes nothing. Exits with 1 if it
     finds a problem, and with 3 if it finds none but could not read everything.
     """
-    from sturdis.bullmq.queues import named
-    from sturdis.jobs import scripts
+    from sturdis.access.bullmq import scripts
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues.check import run as checking
 
     names = [*map(named, queues)]
@@ -72,7 +72,7 @@ def check(
 
 
 def _subjects(report: "Report") -> "Iterator[Subject]":
-    from sturdis.ignore import unseen_ids
+    from sturdis.model.ignore import unseen_ids
     from sturdis.queues.check.run import GAPS
 
     for problem in (*report.problems, *report.accepted):
@@ -113,7 +113,7 @@ def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
 
 
 def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
-    from sturdis.doctor.judge.advice import in_database
+    from sturdis.health.doctor.judge.advice import in_database
 
     # `check` and `repair` search all databases. Other commands must name the queue's database, or
     # they would act on a queue of the same name in the target's.

@@ -12,7 +12,7 @@ from sturdis.cli.shared.progress import LiveLine
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from sturdis.bullmq.coverage import Coverage
+    from sturdis.model.bullmq.coverage import Coverage
 
 LOG_SECONDS = 10.0
 """Time between two lines of progress where stderr is not a terminal."""

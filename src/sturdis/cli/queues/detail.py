@@ -6,17 +6,17 @@ from contextlib import suppress
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
-from sturdis.bullmq.failures import FailureGroup, left_out, not_read
-from sturdis.commands import PLAIN, Commands
-from sturdis.doctor.facts import QueueSample, QueueSamples
-from sturdis.doctor.judge.vitals import of_queue
-from sturdis.doctor.observe import history as observe_history
-from sturdis.doctor.observe.outcomes import with_vitals
-from sturdis.invocation import sturdis
-from sturdis.jobs.failed import MAX_JOBS
+from sturdis.access.bullmq.failed import MAX_JOBS
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.health.doctor.facts import QueueSample, QueueSamples
+from sturdis.health.doctor.judge.vitals import of_queue
+from sturdis.health.doctor.observe import history as observe_history
+from sturdis.health.doctor.observe.outcomes import with_vitals
+from sturdis.model.bullmq.failures import FailureGroup, left_out, not_read
+from sturdis.model.commands import PLAIN, Commands
 from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
-from sturdis.redis.client import Link, RefusedError
-from sturdis.units import lasting, printable, shortened
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import lasting, printable, shortened
 
 
 def vitals(link: Link, detail: Detail) -> list[str]:

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.coverage import LOG_SECONDS
 from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.units import counted, human_bytes, listed, printable
+from sturdis.model.bullmq.text import escaped
+from sturdis.text.units import counted, human_bytes, listed, printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -52,7 +52,7 @@ def export(
     Without a QUEUE it saves all queues. It only reads, and workers can keep running. Status 3: a
     master, database or job is missing from the file.
     """
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import export_run
 
     names = [named(queue) for queue in queues]

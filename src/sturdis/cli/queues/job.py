@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from sturdis.bullmq.queues import DELAY_UNIT
-from sturdis.bullmq.text import escaped, to_text
+from sturdis.model.bullmq.queues import DELAY_UNIT
+from sturdis.model.bullmq.text import escaped, to_text
 from sturdis.queues import undo_file
 from sturdis.queues.data_filter import UnevaluableError, loads
 from sturdis.queues.lookup import JobDetail
-from sturdis.units import printable
+from sturdis.text.units import printable
 
 SHOWN = 20
 """Log lines, children and lines of a stack trace that are printed; JSON has all."""

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.changes import (
     ChangeOptions,
     ask,
@@ -28,7 +27,8 @@ from sturdis.cli.shared.output import Output, is_terminal
 from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
-from sturdis.units import listed, printable, shortened
+from sturdis.model.bullmq.text import escaped
+from sturdis.text.units import listed, printable, shortened
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -223,7 +223,7 @@ def find(
 
     Without a QUEUE it searches all queues.
     """
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
 
@@ -256,10 +256,10 @@ def find(
 def _find_everywhere(
     output: Output, search: "Search", limit: int, target: str | None, place: Place
 ) -> int:
-    from sturdis.jobs import discovery
+    from sturdis.access.bullmq import discovery
+    from sturdis.access.redis.masters import Masters
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
-    from sturdis.redis.masters import Masters
 
     unevaluated = finding.Unevaluated()
     with (
@@ -305,7 +305,7 @@ def _show_found(
 
 def _unevaluated_text(unevaluated: "Unevaluated") -> str:
     """Return how many jobs could not be evaluated, and the first of them."""
-    from sturdis.replies import text
+    from sturdis.model.replies import text
 
     first = islice(unevaluated.reasons.items(), REASONS)
     lines = (f"  job {printable(text(job))}: {shortened(escaped(why))}" for job, why in first)
@@ -323,7 +323,7 @@ def _reason_values(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
 
 
 def _line(match: "Found") -> str:
-    from sturdis.bullmq.signature import headline
+    from sturdis.model.bullmq.signature import headline
 
     get = match.job.fields.get
     about = get(b"failedReason") or get(b"data", b"")
@@ -439,7 +439,7 @@ def _change(
     """Show the plan of a task, ask, carry it out, and return the exit status."""
     from msgspec.structs import replace
 
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
     queue, search = named(name), replace(search, states=change_rules.states_for(action, search))

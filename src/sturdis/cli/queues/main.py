@@ -28,13 +28,13 @@ from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, columns, is_terminal, paint
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.invocation import sturdis
-from sturdis.units import counted, lasting
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted, lasting
 
 if TYPE_CHECKING:
+    from sturdis.access.reach.reached import Reached
     from sturdis.queues.run import Table
     from sturdis.queues.table import Row
-    from sturdis.reach.reached import Reached
 
 LOOK_SECONDS = 1.0
 """Interval between the two readings from which the rates are computed."""
@@ -127,9 +127,9 @@ def show(
     Of a queue: its jobs by state, latest failures, slowest jobs and workers. Of a job: its data,
     options, attempts, error, logs, parent and children.
     """
-    from sturdis.bullmq import queues
     from sturdis.cli.queues import detail as queue_detail
     from sturdis.cli.queues import job as queue_job
+    from sturdis.model.bullmq import queues
     from sturdis.queues import detail, lookup
 
     with place.opened(output, target, "queues show", queue, reads_only=True) as (

@@ -9,13 +9,13 @@ from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.units import human_bytes
+from sturdis.text.units import human_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from sturdis.bullmq.queues import MemoryShare
-    from sturdis.commands import Commands
+    from sturdis.model.bullmq.queues import MemoryShare
+    from sturdis.model.commands import Commands
     from sturdis.queues.check.run import Report
 
 SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
@@ -38,9 +38,9 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
 
     A large server is sampled for about 20 s, and the figures then have a 95 % interval.
     """
+    from sturdis.access.redis.masters import Masters
     from sturdis.queues import memory as measuring
     from sturdis.queues.check import run as check
-    from sturdis.redis.masters import Masters
 
     budget = check.Budget() if reads_all else check.Budget(SECONDS)
     with place.opened(output, target, "queues memory", reads_only=True) as (link, name, commands):

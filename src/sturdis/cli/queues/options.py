@@ -25,11 +25,11 @@ from sturdis.cli.shared.targets import announce
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.commands import Commands
-    from sturdis.reach.reached import Reached
-    from sturdis.redis.client import Link
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.access.reach.reached import Reached
+    from sturdis.access.redis.client import Link
+    from sturdis.model.commands import Commands
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 
 release_option = click.option(
@@ -82,7 +82,7 @@ class Place:
         Raises:
             SturdisError: The options do not go together, or the server cannot be reached.
         """
-        from sturdis.reach.server import reach
+        from sturdis.access.reach.server import reach
 
         request, spec = self.request(output, target, *verb)
         with reach(request, spec, reads_only=reads_only) as server:
@@ -111,7 +111,7 @@ class Place:
         Raises:
             SturdisError: As for `reached`; or the user may not run a command.
         """
-        from sturdis.jobs import scripts
+        from sturdis.access.bullmq import scripts
 
         with (
             self.reached(output, target, *verb, reads_only=reads_only) as server,

@@ -27,7 +27,7 @@ def pause(
     place: Place,
 ) -> None:
     """Stop workers from fetching jobs; adds still work."""
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
     parsed = named(queue)
@@ -57,7 +57,7 @@ def resume(
     output: Output, target: str | None, queue: str | None, place: Place, *, restored: bool = False
 ) -> int:
     """Let workers fetch the jobs of a paused queue again."""
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
     if restored == (queue is not None):
@@ -75,10 +75,10 @@ def resume(
 
 
 def _resume_restored(output: Output, target: str | None, place: Place) -> int:
-    from sturdis.jobs import discovery, pausing
+    from sturdis.access.bullmq import discovery, pausing
+    from sturdis.access.redis import keyspace
+    from sturdis.access.redis.masters import Masters
     from sturdis.queues import change_rules
-    from sturdis.redis import keyspace
-    from sturdis.redis.masters import Masters
 
     resumed = []
     with (

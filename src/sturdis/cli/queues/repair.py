@@ -12,13 +12,13 @@ from sturdis.cli.queues.options import Place, place_options, queues_argument, re
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from sturdis.commands import Commands
+    from sturdis.model.commands import Commands
     from sturdis.queues.check.run import Checked, Report
     from sturdis.queues.repair.plan import Choices, Plan, Step
     from sturdis.queues.repair.run import Outcome
@@ -85,7 +85,7 @@ def repair(
     Leaks and stale keys are deleted; what happens to jobs is your choice, by an option. Every fix
     is exported first, and `queues restore` undoes it. Exits with 1 if a problem is left.
     """
-    from sturdis.bullmq.queues import named
+    from sturdis.model.bullmq.queues import named
     from sturdis.queues.check import run as check
     from sturdis.queues.repair import effects as repair_effects
     from sturdis.queues.repair import plan as repair_plan

@@ -5,20 +5,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.bullmq.text import escaped
 from sturdis.cli.queues.options import Place, place_options, release_option
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import shown_meanwhile
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
-from sturdis.units import printable, shortened
+from sturdis.model.bullmq.text import escaped
+from sturdis.text.units import printable, shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from sturdis.bullmq.queues import Queue
-    from sturdis.jobs.restore_file import Saved
+    from sturdis.access.bullmq.restore_file import Saved
+    from sturdis.model.bullmq.queues import Queue
 
 
 @click.command("restore", cls=TargetCommand)
@@ -57,9 +57,9 @@ def restore(
     the file is. Queues return to their databases, unless the target names one. Status 1 if an
     undo could not put something back.
     """
+    from sturdis.access.bullmq.restore.targets import destinations
+    from sturdis.access.bullmq.restore_file import read
     from sturdis.cli.restore import jobs as restore_jobs
-    from sturdis.jobs.restore.targets import destinations
-    from sturdis.jobs.restore_file import read
 
     again, release, source_db = options["again"], options["release"] or 0, options["source_db"]
     with shown_meanwhile(f"reading {file}"):
@@ -125,7 +125,7 @@ def _databases(saved: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -
 
 
 def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
-    from sturdis.jobs.export_format import STAYS_IN_QUEUE, WHOLE
+    from sturdis.access.bullmq.export_format import STAYS_IN_QUEUE, WHOLE
 
     if WHOLE in saved.reasons:
         yield "jobs that have finished since the export and are no longer kept will run again"

@@ -20,11 +20,11 @@ from sturdis.errors import TargetError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.reach.reached import Reached
-    from sturdis.redis.client import Link
-    from sturdis.replies import Reply
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.access.reach.reached import Reached
+    from sturdis.access.redis.client import Link
+    from sturdis.model.replies import Reply
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 NOT_ONE_REPLY = {
     "hello", "monitor", "psubscribe", "psync", "replconf", "ssubscribe", "subscribe", "sync",
@@ -93,7 +93,7 @@ def _send(
     words: "Sequence[str]",
 ) -> int:
     """Send one command."""
-    from sturdis.reach.command import receiver
+    from sturdis.access.reach.command import receiver
 
     try:
         with (
@@ -134,8 +134,8 @@ def _prompt(
     output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", db: int | None
 ) -> int:
     """Send what is typed at a prompt."""
+    from sturdis.access.reach.command import OF_A_SENTINEL, receiver
     from sturdis.cli.redis_cli import prompt
-    from sturdis.reach.command import OF_A_SENTINEL, receiver
 
     with ExitStack() as stack:
         server = stack.enter_context(receiver("sentinel", request, spec))
@@ -168,7 +168,7 @@ def _prompt(
 
 def _show(output: Output, words: "Sequence[str]", reply: "Reply") -> int:
     """Print a reply, and return the exit status for it."""
-    from sturdis import replies
+    from sturdis.model import replies
 
     if output.json:
         output.value(replies.jsonable(reply))

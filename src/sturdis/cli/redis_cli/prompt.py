@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator, Sequence
 
 import click
 
-from sturdis import system
-from sturdis.address import Address
+from sturdis.access import system
+from sturdis.access.local import running
+from sturdis.access.redis.client import Link
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError, UsageError
-from sturdis.local import running
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply, Reply
 
 LONGEST_HISTORY = 1000
 """Maximum number of lines in the history file."""

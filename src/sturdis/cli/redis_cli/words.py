@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 import click
 
-from sturdis import address as addresses
 from sturdis.cli.shared.targets import (
     OPTION,
     TargetCommand,
@@ -13,7 +12,8 @@ from sturdis.cli.shared.targets import (
     several_targets,
 )
 from sturdis.errors import UsageError
-from sturdis.invocation import sturdis
+from sturdis.model import address as addresses
+from sturdis.text.invocation import sturdis
 
 DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
 """Variadic delete commands, which would silently take a trailing address as one more argument."""

@@ -7,29 +7,29 @@ from pathlib import Path
 
 from msgspec.structs import asdict
 
-from sturdis import units
-from sturdis.bullmq.queues import Queue, queue_values
-from sturdis.bullmq.text import escaped
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.restore import plan as planning
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.plan import LOST, FailedChild, Plan
+from sturdis.access.bullmq.restore.run import Restored
+from sturdis.access.bullmq.restore.targets import Options
+from sturdis.access.bullmq.restore_file import Saved, read
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
 from sturdis.cli.queues.changes import logged
 from sturdis.cli.queues.export import job_progress
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import shown_meanwhile
-from sturdis.commands import PLAIN, Commands, literally
-from sturdis.doctor.judge.advice import queue_task
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.invocation import sturdis
-from sturdis.jobs import scripts
-from sturdis.jobs.restore import plan as planning
-from sturdis.jobs.restore.conflicts import Conflict
-from sturdis.jobs.restore.plan import LOST, FailedChild, Plan
-from sturdis.jobs.restore.run import Restored
-from sturdis.jobs.restore.targets import Options
-from sturdis.jobs.restore_file import Saved, read
+from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.model.bullmq.text import escaped
+from sturdis.model.commands import PLAIN, Commands, literally
 from sturdis.queues import restore
-from sturdis.reach.reached import Reached
-from sturdis.redis.client import Link
-from sturdis.units import counted
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 SHOWN = 8
 """Maximum number of job ids or line numbers in one message; JSON has all."""

@@ -5,15 +5,15 @@ from dataclasses import dataclass
 
 import click
 
-from sturdis import units
-from sturdis.address import without_passwords
-from sturdis.archive.interface import Loss, Status
-from sturdis.archive.losses import restore_command, target_for
-from sturdis.bullmq.queues import queue_values
 from sturdis.cli.shared.output import Output, hanging
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.losses import restore_command, target_for
+from sturdis.data.restore import times
+from sturdis.data.restore.queues.offer import Offer
 from sturdis.errors import UsageError
-from sturdis.restore import times
-from sturdis.restore.queues.offer import Offer
+from sturdis.model.address import without_passwords
+from sturdis.model.bullmq.queues import queue_values
+from sturdis.text import units
 
 SHOWN_QUEUES = 5
 """Maximum number of queues named for one loss; JSON has all."""

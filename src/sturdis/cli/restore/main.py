@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
 from sturdis.cli.shared import in_cluster
 from sturdis.cli.shared import output as cli_output
@@ -26,22 +27,21 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying, shown_meanwhile
 from sturdis.cli.shared.targets import TargetCommand, refuse_addresses, several_targets
-from sturdis.commands import PLAIN, option_words
 from sturdis.errors import OK, SturdisError, TargetError, UsageError
-from sturdis.invocation import sturdis
-from sturdis.local import clock
+from sturdis.model.commands import PLAIN, option_words
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.archive.interface import Loss
+    from sturdis.access.reach.reached import Reached
     from sturdis.cli.restore.losses import Listing
-    from sturdis.reach.reached import Reached
-    from sturdis.restore.plan import Wanted
-    from sturdis.restore.points import AmbiguousError, Resolved
-    from sturdis.restore.queues.run import Source
-    from sturdis.restore.run import Destination, Restored
-    from sturdis.target import TargetRequest
+    from sturdis.data.archive.interface import Loss
+    from sturdis.data.restore.plan import Wanted
+    from sturdis.data.restore.points import AmbiguousError, Resolved
+    from sturdis.data.restore.queues.run import Source
+    from sturdis.data.restore.run import Destination, Restored
+    from sturdis.model.target import TargetRequest
 
 SHOWN_FLUSHES = 3
 """Maximum number of other flushes mentioned besides the chosen one."""
@@ -159,7 +159,7 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     Into a folder or an empty server, all data is restored. At an earlier point the queues are
     paused, since jobs that have finished would run again.
     """
-    from sturdis.restore import plan
+    from sturdis.data.restore import plan
 
     ctx = click.get_current_context()
     if target is not None and place is not None:
@@ -197,8 +197,8 @@ def _needs_queue(typed: _Typed) -> UsageError | None:
 
 def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
     """Restore all data into an empty server. Otherwise, or if there is none, offer the losses."""
-    from sturdis.restore import plan
-    from sturdis.restore.queues import offer
+    from sturdis.data.restore import plan
+    from sturdis.data.restore.queues import offer
 
     into = _needs_queue(typed) or _destination(typed)
     latest = None
@@ -231,9 +231,9 @@ def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
 
 def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
     """Return the latest restore point for the JSON of a dry run; empty if it cannot be loaded."""
-    from sturdis.archive.stores.opening import open_store
-    from sturdis.archive.stream.damage import recording_damage
-    from sturdis.restore import plan, run
+    from sturdis.data.archive.stores.opening import open_store
+    from sturdis.data.archive.stream.damage import recording_damage
+    from sturdis.data.restore import plan, run
 
     try:
         with recording_damage(open_store(typed.store)):
@@ -249,9 +249,9 @@ def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
 
 def _destination(typed: _Typed) -> "Destination | SturdisError":
     """Return the server that takes all data, or the reason why only lost jobs can be restored."""
-    from sturdis.archive import segments
-    from sturdis.archive.stores.opening import open_store
-    from sturdis.restore import run
+    from sturdis.data.archive import segments
+    from sturdis.data.archive.stores.opening import open_store
+    from sturdis.data.restore import run
 
     try:
         segments.chains(open_store(typed.store))
@@ -264,10 +264,10 @@ def _destination(typed: _Typed) -> "Destination | SturdisError":
 
 def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "Listing":
     """Find the losses. If that fails, `obstacle` is the error to end with."""
-    from sturdis.archive.advice import Advice
-    from sturdis.archive.kinds import open_backup
+    from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.losses import Listing
-    from sturdis.reach.server import at_address
+    from sturdis.data.archive.advice import Advice
+    from sturdis.data.archive.kinds import open_backup
 
     try:
         server = at_address(typed.target())
@@ -295,7 +295,7 @@ def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "L
 
 
 def _undo(output: Output, typed: _Typed, loss: "Loss") -> int:
-    from sturdis.restore import plan
+    from sturdis.data.restore import plan
 
     queues = [*dict.fromkeys(queue.base for queue in loss.named_queues)]
     chosen = dataclasses.replace(
@@ -309,9 +309,9 @@ def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
     """Return the restore point of a whole server."""
     from msgspec.structs import replace
 
-    from sturdis.archive import segments
-    from sturdis.archive.stores.opening import open_store
-    from sturdis.restore import points, run
+    from sturdis.data.archive import segments
+    from sturdis.data.archive.stores.opening import open_store
+    from sturdis.data.restore import points, run
 
     store = open_store(typed.store)
     chains = segments.chains(store)
@@ -337,7 +337,7 @@ def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
 
 def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resolved":
     """On a terminal, ask which of several accidents is meant; else raise the error."""
-    from sturdis.restore import points, times
+    from sturdis.data.restore import points, times
 
     if typed.yes or output.json or not cli_output.can_ask():
         raise error
@@ -352,14 +352,14 @@ def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resol
 
 
 def _warn_of_future(output: Output, point: "Wanted", effect: str) -> None:
-    from sturdis.restore import plan, times
+    from sturdis.data.restore import plan, times
 
     if isinstance(point, plan.AtTime) and point.time_ms > clock.now_ms():
         output.warning(f"{times.shown(point.time_ms)} is in the future: {effect}")
 
 
 def _name_other_flushes(output: Output, resolved: "Resolved") -> None:
-    from sturdis.restore import times
+    from sturdis.data.restore import times
 
     # Sort flushes that may have deleted jobs last, since only the end of the list is shown.
     others = sorted(resolved.other_flushes, key=lambda flush: flush.deleted_jobs is None)
@@ -378,7 +378,7 @@ def _name_other_flushes(output: Output, resolved: "Resolved") -> None:
 
 def _live_server(typed: _Typed, *, is_needed: bool) -> "Reached | None":
     """Return the master that queues are restored into."""
-    from sturdis.reach.server import at_address
+    from sturdis.access.reach.server import at_address
 
     try:
         server = at_address(typed.target())
@@ -426,13 +426,13 @@ def _restore_queues(
 def _recover(output: Output, typed: _Typed, wanted: "Wanted", databases: set[int] | None) -> int:
     from msgspec.structs import replace
 
-    from sturdis.archive.kinds import open_backup
+    from sturdis.access.bullmq.rules import Policy
     from sturdis.cli.restore.queues import recover_queues
-    from sturdis.jobs.rules import Policy
-    from sturdis.restore import points
-    from sturdis.restore.queues.other_databases import left_out
-    from sturdis.restore.queues.outcomes import Options, Request
-    from sturdis.restore.queues.run import source_of
+    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.restore import points
+    from sturdis.data.restore.queues.other_databases import left_out
+    from sturdis.data.restore.queues.outcomes import Options, Request
+    from sturdis.data.restore.queues.run import source_of
 
     backup = open_backup(typed.store)
     source = source_of(backup, typed.store)
@@ -480,10 +480,10 @@ def _require_destination(typed: _Typed) -> None:
 
 
 def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
-    from sturdis.archive.stores.opening import open_store
-    from sturdis.archive.stream.damage import recording_damage
     from sturdis.cli.restore import point
-    from sturdis.restore import run
+    from sturdis.data.archive.stores.opening import open_store
+    from sturdis.data.archive.stream.damage import recording_damage
+    from sturdis.data.restore import run
 
     if typed.is_server and not typed.replace:
         with _staged(output, typed, wanted) as (_restored, _resolved, finish):
@@ -510,10 +510,10 @@ def _staged(
     output: Output, typed: _Typed, wanted: "Wanted", into: "Destination | None" = None
 ) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
     """Load all data for a server. Yield it, its point, and a function that asks and writes."""
-    from sturdis.archive.stores.opening import open_store
-    from sturdis.archive.stream.damage import recording_damage
     from sturdis.cli.restore import point
-    from sturdis.restore import run
+    from sturdis.data.archive.stores.opening import open_store
+    from sturdis.data.archive.stream.damage import recording_damage
+    from sturdis.data.restore import run
 
     def finish() -> int:
         if not typed.dry_run:

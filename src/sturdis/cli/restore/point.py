@@ -3,12 +3,12 @@
 import msgspec
 from msgspec.structs import replace
 
-from sturdis import units
-from sturdis.archive.layout import shown_time
-from sturdis.commands import PLAIN
-from sturdis.restore import plan, times
-from sturdis.restore.points import Resolved
-from sturdis.restore.run import Restored
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.restore import plan, times
+from sturdis.data.restore.points import Resolved
+from sturdis.data.restore.run import Restored
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
 
 SHOWN = 10
 """Maximum number of queues in the text output; JSON has all."""

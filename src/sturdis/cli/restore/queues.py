@@ -5,28 +5,28 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from sturdis import units
-from sturdis.archive.stores.key_periods import ADD_KEY
-from sturdis.archive.stores.opening import open_store
-from sturdis.bullmq.queues import Queue, queue_values
+from sturdis.access.bullmq import restore_file as export_reader
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.restore.plan import Plan
+from sturdis.access.local import signals
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
-from sturdis.commands import PLAIN
+from sturdis.data.archive.stores.key_periods import ADD_KEY
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.restore import times
+from sturdis.data.restore.queues import from_stream, pauses
+from sturdis.data.restore.queues.other_databases import LeftOut
+from sturdis.data.restore.queues.outcomes import NAMED, SHOWN, Found, Outcome, Request
+from sturdis.data.restore.queues.run import Source, note_restored
 from sturdis.errors import OK, UNDETERMINED, ArchiveError
-from sturdis.invocation import sturdis
-from sturdis.jobs import restore_file as export_reader
-from sturdis.jobs import scripts
-from sturdis.jobs.restore.plan import Plan
-from sturdis.local import signals
-from sturdis.local.temporary import temporary_folder
-from sturdis.reach.reached import Reached
-from sturdis.redis.client import Link
-from sturdis.restore import times
-from sturdis.restore.queues import from_stream, pauses
-from sturdis.restore.queues.other_databases import LeftOut
-from sturdis.restore.queues.outcomes import NAMED, SHOWN, Found, Outcome, Request
-from sturdis.restore.queues.run import Source, note_restored
+from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
 """Given the restored queues, returns the losses in databases that the target does not cover."""

@@ -8,12 +8,12 @@ import click
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
-from sturdis.commands import PLAIN
+from sturdis.model.commands import PLAIN
 
 if TYPE_CHECKING:
-    from sturdis.restore.replacing import Replacement
-    from sturdis.restore.run import Restored, RestoreRequest
-    from sturdis.target import TargetRequest
+    from sturdis.data.restore.replacing import Replacement
+    from sturdis.data.restore.run import Restored, RestoreRequest
+    from sturdis.model.target import TargetRequest
 
 option = click.option(
     "--replace",
@@ -35,7 +35,7 @@ def run(
     """Show the plan, ask, and replace the server's data; `describe` formats the restore point."""
     import msgspec
 
-    from sturdis.restore import replacing
+    from sturdis.data.restore import replacing
 
     def command(position: str, *words: str) -> str:
         into = ("--into", str(target.address), "--replace")

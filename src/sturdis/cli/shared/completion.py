@@ -38,7 +38,7 @@ def _drills(_ctx: click.Context) -> Iterable[str]:
 
 
 def _environments(ctx: click.Context) -> Iterable[str]:
-    from sturdis.spec import load
+    from sturdis.model.spec import load
 
     named = ctx.params.get("spec_file")
     if str(named) == load.STDIN:
@@ -47,15 +47,16 @@ def _environments(ctx: click.Context) -> Iterable[str]:
 
 
 def _contexts(_ctx: click.Context) -> Iterable[str]:
-    from sturdis.kubernetes import kubeconfig
+    from sturdis.access.kubernetes import kubeconfig
 
     return kubeconfig.contexts()
 
 
 def _queues(ctx: click.Context) -> Iterable[str]:
-    from sturdis.reach.server import at_address
-    from sturdis.redis import client, search
-    from sturdis.target import TargetRequest
+    from sturdis.access.bullmq import search
+    from sturdis.access.reach.server import at_address
+    from sturdis.access.redis import client
+    from sturdis.model.target import TargetRequest
 
     request = TargetRequest(ctx.params.get("target"))
     server = at_address(request, reads_only=True)

@@ -3,9 +3,9 @@
 import os
 from collections.abc import Sequence
 
+from sturdis.access.local import clock
 from sturdis.cli.shared.output import Output, can_ask
-from sturdis.local import clock
-from sturdis.target import ALLOW_EVICTION_VARIABLE, SWITCH, EvictionRisk
+from sturdis.model.target import ALLOW_EVICTION_VARIABLE, SWITCH, EvictionRisk
 
 BULK_READS = frozenset((
     "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",

@@ -8,15 +8,15 @@ import click
 from sturdis.cli.shared.output import Output
 
 if TYPE_CHECKING:
-    from sturdis.doctor.diagnosis import Diagnoses
-    from sturdis.spec import Spec
+    from sturdis.health.doctor.diagnosis import Diagnoses
+    from sturdis.model.spec import Spec
 
 
 def _validate(
     ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]
 ) -> tuple[str, ...]:
     if texts and not ctx.resilient_parsing:
-        from sturdis.bullmq import expectations
+        from sturdis.model.bullmq import expectations
 
         expectations.parse(texts)
     return texts
@@ -36,15 +36,15 @@ def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
 
     The spec is `named`, or else the default one.
     """
-    from sturdis.spec.load import load_rules
+    from sturdis.model.spec.load import load_rules
 
     return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` warns of an error
 
 
 def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
     """Return the expectations of the default spec and of `--expect`, and warn of mistakes."""
-    from sturdis.bullmq import expectations
     from sturdis.cli.shared.ignore import with_spec
+    from sturdis.model.bullmq import expectations
 
     with_spec(output, (), None)  # for its warning
     statements = stated(typed, None)
@@ -55,7 +55,7 @@ def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
 
 def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:
     """Warn of unknown keys, and of queues that a complete search has not found."""
-    from sturdis.bullmq import expectations
+    from sturdis.model.bullmq import expectations
 
     parsed = expectations.parse(statements)
     warnings = [*parsed.unknown_keys()]

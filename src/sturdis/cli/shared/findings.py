@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from sturdis.cli.shared.output import columns, paint
-from sturdis.invocation import sturdis
-from sturdis.pasteable import FILE_TOOLS, IN_QUOTES, commands_last
+from sturdis.text.invocation import sturdis
+from sturdis.text.pasteable import FILE_TOOLS, IN_QUOTES, commands_last
 
 COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",

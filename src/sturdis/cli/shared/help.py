@@ -9,7 +9,7 @@ import click
 
 from sturdis.cli.shared.usage import USAGE, Usage
 from sturdis.errors import UsageError, closest
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 TOPIC = "targets"
 """`sturdis help targets` describes the options that a command's own help only names."""

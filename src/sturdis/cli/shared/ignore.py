@@ -7,10 +7,10 @@ import click
 
 from sturdis.cli.shared.output import Output
 from sturdis.errors import closest
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.spec import Spec
+    from sturdis.model.spec import Spec
 
 Subject = tuple[Sequence[str], str, str | None]
 """The ids, the queue and the prefix of a finding."""
@@ -20,7 +20,7 @@ def _validate(
     ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]
 ) -> tuple[str, ...]:
     if texts and not ctx.resilient_parsing:
-        from sturdis import ignore
+        from sturdis.model import ignore
 
         ignore.parse(texts)
     return texts
@@ -37,7 +37,7 @@ ignore_option = click.option(
 
 def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
     """Return the typed rules, and those of the named spec or else of the one in this folder."""
-    from sturdis.spec.load import load_rules
+    from sturdis.model.spec.load import load_rules
 
     spec, error = (named, None) if named else load_rules()
     if error:
@@ -51,7 +51,8 @@ def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subj
     """Warn of each typed rule that matches none of the findings, as it may be misspelled."""
     if not typed:
         return
-    from sturdis import ignore, units
+    from sturdis.model import ignore
+    from sturdis.text import units
 
     subjects = list(findings)
     known = {name for ids, _queue, _prefix in subjects for name in ids}

@@ -17,13 +17,13 @@ from sturdis import errors
 from sturdis.cli.shared import options
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output, columns, is_terminal
-from sturdis.commands import Commands
 from sturdis.errors import ClusterError, UsageError
-from sturdis.invocation import COMMAND, PLAIN_NAME, sturdis
+from sturdis.model.commands import Commands
+from sturdis.text.invocation import COMMAND, PLAIN_NAME, sturdis
 
 if TYPE_CHECKING:
-    from sturdis.render.task_pod import Archived
-    from sturdis.restore.in_cluster import Task
+    from sturdis.data.restore.in_cluster import Task
+    from sturdis.model.render.task_pod import Archived
 
 OWN_OPTIONS = ("--context", "--namespace", "--spec", "--env")
 """Options that select the deployment. They are not passed to the command in the pod."""
@@ -74,11 +74,11 @@ def _make_store_optional(ctx: click.Context, _option: click.Parameter, name: str
 def _run(
     ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
 ) -> int:
+    from sturdis.access.kubernetes.api import connect
     from sturdis.cli.shared.progress import shown_meanwhile
-    from sturdis.kubernetes.api import connect
-    from sturdis.restore import in_cluster
-    from sturdis.spec.load import load_spec
-    from sturdis.target import ClusterRequest
+    from sturdis.data.restore import in_cluster
+    from sturdis.model.spec.load import load_spec
+    from sturdis.model.target import ClusterRequest
 
     output, typed = ctx.ensure_object(Output), typed_words(ctx)
     named = options.typed_spec(spec_file, environment)
@@ -102,7 +102,7 @@ def _run(
 
 
 def _save_new_ids(output: Output, task: "Task") -> None:
-    from sturdis.local.running import state_folder
+    from sturdis.access.local.running import state_folder
 
     try:
         with _no_input() as stdin:
@@ -114,8 +114,8 @@ def _save_new_ids(output: Output, task: "Task") -> None:
 
 def with_local_paths(text: str) -> str:
     """Replace the pod's paths of `new-ids` files in its output by those of the local copies."""
-    from sturdis.local.running import state_folder
-    from sturdis.render.task_pod import NEW_IDS
+    from sturdis.access.local.running import state_folder
+    from sturdis.model.render.task_pod import NEW_IDS
 
     if NEW_IDS in text:
         with contextlib.suppress(OSError):  # `_save_new_ids` reports it
@@ -168,8 +168,8 @@ def _as_text(option: click.Option, flag: str, value: object) -> str:
 
 def _absolute(point: str) -> str:
     """Return a time in UTC, since `10m ago` would move while the pod starts."""
-    from sturdis.archive.layout import shown_time
-    from sturdis.restore import plan
+    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.restore import plan
 
     wanted = plan.parse_moment(point, time.time_ns() // 1_000_000)
     return shown_time(wanted.time_ms) if isinstance(wanted, plan.AtTime) else point
@@ -177,7 +177,7 @@ def _absolute(point: str) -> str:
 
 def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
     """Yield the arguments that `--context` implies in the pod: binary, target and store."""
-    from sturdis.render import task_pod
+    from sturdis.model.render import task_pod
 
     if "server" in ctx.params:
         yield f"--server={task_pod.SERVER}"
@@ -234,7 +234,7 @@ class _Relay:
     """Connects the command in the pod to this process's input and output."""
 
     def __init__(self, task: "Task", commands: Commands, *, rewrites: bool) -> None:
-        from sturdis.render import task_pod
+        from sturdis.model.render import task_pod
 
         self._task, self._rewrites = task, rewrites
         self._commands = commands
@@ -264,7 +264,7 @@ class _Relay:
         self._print(channel, data)
 
     def _print(self, channel: int, data: bytes) -> None:
-        from sturdis.kubernetes.streams import STDERR
+        from sturdis.access.kubernetes.streams import STDERR
 
         self.saw_unknown_option |= b"No such option" in data
         if self._rewrites or channel == STDERR:

@@ -4,9 +4,9 @@ import re
 from collections import Counter
 from xml.etree import ElementTree as ET
 
-from sturdis import units
 from sturdis.errors import SturdisError
-from sturdis.report import Finding, Report, Verdict
+from sturdis.model.report import Finding, Report, Verdict
+from sturdis.text import units
 
 SUITE = "sturdis verify"
 CLASS = "sturdis.verify"

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis import address as addresses
-from sturdis import units
-from sturdis.address import NO_FILES, PASSWORD_VARIABLE, Tls
 from sturdis.cli.shared import completion, cost, recorded_spec
 from sturdis.cli.shared.help import SharedOption
 from sturdis.cli.shared.output import Output
-from sturdis.commands import PLAIN, SAVED_JOBS, Commands, shell_command
 from sturdis.errors import UsageError
+from sturdis.model import address as addresses
+from sturdis.model.address import NO_FILES, PASSWORD_VARIABLE, Tls
+from sturdis.model.commands import PLAIN, SAVED_JOBS, Commands, shell_command
+from sturdis.text import units
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-    from sturdis.spec import Spec
-    from sturdis.target import ClusterRequest, TargetRequest
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
 
 Command = Callable[..., Any]
 
@@ -79,7 +79,7 @@ def _named_server() -> str | None:
 
 
 def _store_of_up() -> str:
-    from sturdis.local import archives
+    from sturdis.access.local import archives
 
     # Click handles the typed parameters first, so the server is known by now.
     return archives.of_running_up(_named_server())
@@ -96,12 +96,12 @@ def key_option(command: Command) -> Command:
     def with_keys(
         *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **others: Any
     ) -> Any:
-        from sturdis.archive import keys
+        from sturdis.data.archive import keys
 
         ctx = click.get_current_context()
         is_of_up = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
         if is_of_up and not (key_files or keys.load(os.environ)):
-            from sturdis.local import archives
+            from sturdis.access.local import archives
 
             key_files, of_up = archives.keys_of_running_up(_named_server())
             recipients = (*of_up, *(recipients or keys.recipients()))
@@ -142,7 +142,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan; ch
 
 def _choose_spec(ctx: click.Context, _parameter: click.Parameter, path: Path | None) -> Path | None:
     if path is None and not ctx.resilient_parsing:
-        from sturdis.spec import load
+        from sturdis.model.spec import load
 
         if warning := load.duplicate_warning():
             ctx.ensure_object(Output).warning(warning)
@@ -176,7 +176,7 @@ def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None"
     """Return the spec that the options name; None: they name none."""
     if not spec_file and not environment:
         return None
-    from sturdis.spec import load
+    from sturdis.model.spec import load
 
     return load.load_spec(spec_file, environment)
 
@@ -234,7 +234,7 @@ CONTEXT = ContextName()
 
 
 def _announce_unused_url(output: Output, request: "TargetRequest | ClusterRequest") -> None:
-    from sturdis.target import APPLICATION_VARIABLES
+    from sturdis.model.target import APPLICATION_VARIABLES
 
     if any(map(os.environ.get, APPLICATION_VARIABLES)):
         from sturdis.cli.shared import unused_url
@@ -265,9 +265,9 @@ class ReachOptions:
             UsageError: `usage.address`.
             AccessError: `access.unreadable`.
         """
+        from sturdis.access.local import dotenv
         from sturdis.cli.shared.eviction_guard import EvictionGuard
-        from sturdis.local import dotenv
-        from sturdis.target import TargetRequest
+        from sturdis.model.target import TargetRequest
 
         if address is not None and addresses.parse(address).password is not None:
             output.warning(
@@ -332,7 +332,7 @@ class ReachOptions:
             UsageError: `usage`: options that do not go together.
             AccessError: `access.unreadable`.
         """
-        from sturdis.target import ClusterRequest
+        from sturdis.model.target import ClusterRequest
 
         if self.tls != NO_FILES:
             raise UsageError(
@@ -347,7 +347,7 @@ class ReachOptions:
     def _password(self, output: Output) -> str | None:
         if self.password_file is None:
             return None
-        from sturdis.local import passwords
+        from sturdis.access.local import passwords
 
         read = passwords.read_password(self.password_file)
         if read.readable_by_all:

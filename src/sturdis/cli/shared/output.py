@@ -10,11 +10,11 @@ from typing import TextIO
 
 import click
 
-from sturdis import system
-from sturdis.address import without_passwords
+from sturdis.access import system
 from sturdis.errors import OutputError, SturdisError, UsageError
-from sturdis.pasteable import commands_last
-from sturdis.units import visible
+from sturdis.model.address import without_passwords
+from sturdis.text.pasteable import commands_last
+from sturdis.text.units import visible
 
 
 class Output:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.shared.output import Output, is_terminal, labelled
-from sturdis.pasteable import commands_last
-from sturdis.units import parse_duration, shortened, visible
+from sturdis.text.pasteable import commands_last
+from sturdis.text.units import parse_duration, shortened, visible
 
 if TYPE_CHECKING:
-    from sturdis.aof.copying import CopyProgress
-    from sturdis.kubernetes.progress import Progress
+    from sturdis.access.kubernetes.progress import Progress
+    from sturdis.model.aof.copying import CopyProgress
 
 
 class Seconds(click.FloatRange):

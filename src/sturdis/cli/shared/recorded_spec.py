@@ -5,8 +5,8 @@ from pathlib import Path
 import click
 
 from sturdis.cli.shared.output import Output
-from sturdis.commands import shell_command
 from sturdis.errors import UsageError
+from sturdis.model.commands import shell_command
 
 DEPLOYING_COMMANDS = ("apply", "grow")
 """Commands that change a deployment to match the spec, and so never choose a spec themselves.
@@ -25,11 +25,11 @@ def for_command(ctx: click.Context) -> Path | None:
     # Click handles typed options first, so a typed --context is known by now.
     if not deploys and not isinstance(ctx.params.get("context"), str):
         return None
-    from sturdis.spec import load
+    from sturdis.model.spec import load
 
     if load.has_default_file():
         return None
-    from sturdis.gitops.recorded import recorded_specs
+    from sturdis.deploy.gitops.recorded import recorded_specs
 
     specs = recorded_specs(Path())
     if not specs or Path(load.SPEC_FILE) in specs:  # the latter was rendered from the defaults

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from sturdis import address as addresses
 from sturdis.cli.shared.help import FoldingCommand, SharedOption
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
-from sturdis.invocation import sturdis
+from sturdis.model import address as addresses
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.reach.reached import Reached
+    from sturdis.access.reach.reached import Reached
 
 OPTION = "--target"
 

@@ -4,12 +4,12 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from sturdis import target as targets
-from sturdis.address import TARGET_VARIABLE, URL_VARIABLE, Address
+from sturdis.access.local import running
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError
-from sturdis.local import running
-from sturdis.target import ClusterRequest, RunningUp, TargetRequest
+from sturdis.model import target as targets
+from sturdis.model.address import TARGET_VARIABLE, URL_VARIABLE, Address
+from sturdis.model.target import ClusterRequest, RunningUp, TargetRequest
 
 
 def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:

@@ -1,6 +1,7 @@
 """What `sturdis --version` prints."""
 
-from sturdis import __version__, installation
+from sturdis import __version__
+from sturdis.access import installation
 
 
 def version() -> str:

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from sturdis.address import Address
-from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.cli.shared.output import Output
 from sturdis.cli.up.notices import NotifyBoth
+from sturdis.data.archive.notices import Notice as ArchiveNotice
+from sturdis.deploy.up.supervisor import Notice, Ready
+from sturdis.model.address import Address
 from sturdis.queues import board
-from sturdis.up.supervisor import Notice, Ready
 
 
 @contextmanager

@@ -13,10 +13,10 @@ from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying, shown_meanwhile
 from sturdis.errors import OK, UsageError
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.up.deployment import UpRequest
+    from sturdis.deploy.up.deployment import UpRequest
 
 PORT = click.IntRange(0, 65535)
 
@@ -120,8 +120,8 @@ def command(
     a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
     returns its exit status.
     """
-    from sturdis.spec import load
-    from sturdis.up.deployment import UpRequest
+    from sturdis.deploy.up.deployment import UpRequest
+    from sturdis.model.spec import load
 
     texts = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}
     _refuse_contradictions(texts, ephemeral=ephemeral, adopt=adopt)
@@ -145,13 +145,13 @@ def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int |
     """Return the port of the status page of `watch`; None if `watch` is not run."""
     if watch_port is not None or not watch:
         return watch_port
-    from sturdis.render.watch import PORT
+    from sturdis.model.render.watch import PORT
 
     return 0 if ephemeral else PORT
 
 
 def _password(file: Path | None) -> str | None:
-    from sturdis.local import passwords
+    from sturdis.access.local import passwords
 
     return passwords.read_new_password(str(file)) if file else None
 
@@ -160,13 +160,13 @@ def _run(output: Output, request: "UpRequest", *, board: bool, page: int | None)
     """Run the server, and bull-board and `watch` if requested."""
     from sturdis.cli.shared import unused_url
     from sturdis.cli.up import notices as up_notices
-    from sturdis.up import deployment, run
+    from sturdis.deploy.up import deployment, run
 
     deployment.refuse_for_several(request, board=board)
     if request.command:
         unused_url.warn_of_inherited(output)
     if request.keep is not None:
-        from sturdis.up.archiving import refuse_idle_keep
+        from sturdis.deploy.up.archiving import refuse_idle_keep
 
         refuse_idle_keep(request)
     _restore_if_empty(output, request)
@@ -203,7 +203,7 @@ def _typed_options() -> Iterator[str]:
 def _detached(output: Output, page: int | None) -> int:
     """Start `up` in the background, and print its banner or the reason why it failed."""
     from sturdis.cli.up import notices as up_notices
-    from sturdis.up import background
+    from sturdis.deploy.up import background
 
     with shown_meanwhile("starting"):
         started = background.start([*_typed_options(), *(["--json"] if output.json else [])])
@@ -267,9 +267,9 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     """Restore the data from the archive, if there is one and the folder is empty."""
     if request.archive is None:
         return
-    from sturdis.archive.layout import shown_time
-    from sturdis.restore.heal import heal, heal_group
-    from sturdis.up.deployment import folder_of
+    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.restore.heal import heal, heal_group
+    from sturdis.deploy.up.deployment import folder_of
 
     restore = heal_group if request.spec.topology == "sentinel" else heal
     healed = restore(folder_of(request), request.archive, show_copying, request.server)

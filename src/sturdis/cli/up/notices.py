@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 import click
 from msgspec import structs
 
-from sturdis import units
-from sturdis.aof.guard import GuardResult
-from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.cli.shared.output import Output, is_terminal, paint
-from sturdis.invocation import sturdis
-from sturdis.target import UpServer
-from sturdis.up import supervisor
-from sturdis.up.supervisor import Notice
+from sturdis.data.archive.notices import Notice as ArchiveNotice
+from sturdis.deploy.up import supervisor
+from sturdis.deploy.up.supervisor import Notice
+from sturdis.model.aof.guard import GuardResult
+from sturdis.model.target import UpServer
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 Notify = Callable[[Notice], None]
 NotifyBoth = Callable[[Notice | ArchiveNotice], None]

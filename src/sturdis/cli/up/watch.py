@@ -8,18 +8,18 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sturdis import units
-from sturdis.archive.notices import Notice as ArchiveNotice
 from sturdis.cli.shared.output import Output
 from sturdis.cli.up.notices import NotifyBoth
 from sturdis.cli.watch import deployment_of, destinations
+from sturdis.data.archive.notices import Notice as ArchiveNotice
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.supervisor import Notice, Ready
 from sturdis.errors import SturdisError
-from sturdis.target import TargetRequest, UpServer
-from sturdis.up.deployment import UpRequest
-from sturdis.up.supervisor import Notice, Ready
-from sturdis.watch.page.server import Page
-from sturdis.watch.run import Settings, View, Watcher
-from sturdis.watch.state import name_beside_up
+from sturdis.health.watch.page.server import Page
+from sturdis.health.watch.run import Settings, View, Watcher
+from sturdis.health.watch.state import name_beside_up
+from sturdis.model.target import TargetRequest, UpServer
+from sturdis.text import units
 
 LAST_ROUND_SECONDS = 10
 """How long `up` waits on exit for a running check, which may be delivering a message."""

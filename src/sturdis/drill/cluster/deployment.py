@@ -5,23 +5,23 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from sturdis import replies
-from sturdis.address import Address
-from sturdis.commands import shell_command
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.access.redis.client import Link
 from sturdis.drill.cluster import hooks as cluster_hooks
 from sturdis.drill.cluster.hooks import Command, NodeServer
 from sturdis.drill.cluster.load_pods import LoadPods
 from sturdis.drill.journal import Journal
 from sturdis.drill.undo import RunCommand
 from sturdis.errors import ClusterError, DrillError
-from sturdis.kubernetes import pod as kubernetes_pod
-from sturdis.kubernetes.api import Cluster
-from sturdis.kubernetes.troubles import container_statuses
-from sturdis.manifests import POD, Manifest, Ref, is_ready
-from sturdis.redis.client import Link
-from sturdis.render.objects import ClusterDeployment
-from sturdis.replies import Reply, text
-from sturdis.spec import Spec
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.commands import shell_command
+from sturdis.model.manifests import POD, Manifest, Ref, is_ready
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.replies import Reply, text
+from sturdis.model.spec import Spec
 
 COMMAND_SECONDS = 180.0
 """Timeout of a hook. It is long because a machine takes a while to turn off or on."""

@@ -15,8 +15,8 @@ from sturdis import errors
 from sturdis.drill import scenario_files
 from sturdis.drill.scenario import Abilities, Ability
 from sturdis.errors import DrillError
-from sturdis.spec import document
-from sturdis.spec.yaml_lines import Problem, Text
+from sturdis.model.spec import document
+from sturdis.model.spec.yaml_lines import Problem, Text
 
 Command = tuple[str, ...]
 

@@ -13,6 +13,9 @@ from typing import Self
 
 import msgspec
 
+from sturdis.access.kubernetes import streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.streams import STDOUT
 from sturdis.drill.cluster import pod_load
 from sturdis.drill.journal import Journal
 from sturdis.drill.load.log import SUFFIX
@@ -21,13 +24,10 @@ from sturdis.drill.load.process import LoadProcess
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import DeleteObject
 from sturdis.errors import ClusterError, DrillError
-from sturdis.kubernetes import streams
-from sturdis.kubernetes.api import Cluster
-from sturdis.kubernetes.streams import STDOUT
-from sturdis.manifests import CONFIG_MAP, POD, Manifest, Ref, is_ready, ref_of
-from sturdis.render import metadata
-from sturdis.spec import Spec
-from sturdis.verify import cluster_target
+from sturdis.health.verify import cluster_target
+from sturdis.model.manifests import CONFIG_MAP, POD, Manifest, Ref, is_ready, ref_of
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
 
 PACKAGE = Path(__file__).parent.parent.parent
 """The folder of Sturdis' own sources."""
@@ -43,10 +43,12 @@ SCRIPT = "load.mjs"
 
 LIBRARY_FILES = (
     "__init__.py",
-    "address.py",
-    "bullmq/__init__.py",
-    "bullmq/connection.py",
-    "commands.py",
+    "access/__init__.py",
+    "access/local/__init__.py",
+    "access/local/files.py",
+    "access/redis/__init__.py",
+    "access/redis/redis_py.py",
+    "access/system.py",
     "drill/__init__.py",
     "drill/events.py",
     "drill/load/__init__.py",
@@ -54,15 +56,16 @@ LIBRARY_FILES = (
     "drill/load/plan.py",
     "drill/load/python_bullmq.py",
     "errors.py",
-    "formats.py",
     "former/__init__.py",
-    "invocation.py",
-    "local/__init__.py",
-    "local/files.py",
-    "redaction.py",
-    "redis/__init__.py",
-    "redis/redis_py.py",
-    "system.py",
+    "model/__init__.py",
+    "model/address.py",
+    "model/bullmq/__init__.py",
+    "model/bullmq/connection.py",
+    "model/commands.py",
+    "model/formats.py",
+    "text/__init__.py",
+    "text/invocation.py",
+    "text/redaction.py",
 )
 """The modules that the Python load imports; its pod has BullMQ, and little else."""
 

@@ -9,13 +9,13 @@ import os
 import sys
 from collections.abc import Sequence
 
+from sturdis.access.kubernetes import streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.streams import STDOUT
+from sturdis.access.local.process import RUN_MODULE
 from sturdis.drill.load.plan import END
 from sturdis.errors import ClusterError
-from sturdis.kubernetes import streams
-from sturdis.kubernetes.api import Cluster
-from sturdis.kubernetes.streams import STDOUT
-from sturdis.local.process import RUN_MODULE
-from sturdis.manifests import POD, Ref
+from sturdis.model.manifests import POD, Ref
 
 STANDARD = {STDOUT: 1}
 """Local file descriptor for each exec channel. Other channels go to standard error."""

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from sturdis.address import Address
-from sturdis.commands import Commands
-from sturdis.doctor import run as doctor_run
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes import rights
+from sturdis.access.kubernetes.api import Cluster, connect
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.redis.client import Link
 from sturdis.drill import scenario as scenarios
 from sturdis.drill.cluster import deployment
 from sturdis.drill.cluster import hooks as cluster_hooks
@@ -23,18 +25,16 @@ from sturdis.drill.report import Choices
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.stage import DrillRun, Fault, Stage, run_parts
 from sturdis.errors import ClusterError, DrillError
-from sturdis.kubernetes import pod as kubernetes_pod
-from sturdis.kubernetes import rights
-from sturdis.kubernetes.api import Cluster, connect
-from sturdis.kubernetes.rights import Right
-from sturdis.manifests import CONFIG_MAP, NAMESPACE, NODE, POD, SECRET, Kind, Ref
-from sturdis.redis.client import Link
-from sturdis.render import metadata, objects
-from sturdis.render.objects import ClusterDeployment
-from sturdis.spec import Spec
-from sturdis.spec.load import load_spec
-from sturdis.target import ClusterRequest
-from sturdis.verify.cluster_target import ClusterTarget
+from sturdis.health.doctor import run as doctor_run
+from sturdis.health.verify.cluster_target import ClusterTarget
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import CONFIG_MAP, NAMESPACE, NODE, POD, SECRET, Kind, Ref
+from sturdis.model.render import metadata, objects
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest
 
 NAME = 8
 """How many characters of a run's name go into the names of its pods."""

@@ -6,21 +6,21 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Self
 
-from sturdis import replies
-from sturdis.address import Address
-from sturdis.doctor.observe import cluster as observe_cluster
+from sturdis.access.kubernetes import pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis.client import Link
 from sturdis.drill import undo as steps
 from sturdis.errors import ClusterError, DrillError, SturdisError, TargetError
-from sturdis.invocation import sturdis
-from sturdis.kubernetes import pod
-from sturdis.kubernetes.api import Cluster
-from sturdis.kubernetes.port_forward import PortForward
-from sturdis.manifests import CONFIG_MAP, NODE, POD, Ref, is_ready
-from sturdis.redis.client import Link
-from sturdis.render import metadata
-from sturdis.render.redis_conf import STURDIS
-from sturdis.replies import ErrorReply, text
-from sturdis.servers import REDIS_PORT
+from sturdis.health.doctor.observe import cluster as observe_cluster
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.manifests import CONFIG_MAP, NODE, POD, Ref, is_ready
+from sturdis.model.render import metadata
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.replies import ErrorReply, text
+from sturdis.model.servers import REDIS_PORT
+from sturdis.text.invocation import sturdis
 
 KINDS = {kind.kind: kind for kind in (POD, CONFIG_MAP)}
 """Kinds of objects that a drill makes in a cluster."""

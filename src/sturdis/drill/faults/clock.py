@@ -4,14 +4,14 @@ import math
 import time
 from collections.abc import Sequence
 
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.disk import ShimFault
 from sturdis.drill.local.shim import SwitchWord
-from sturdis.local.clock import wait_for
-from sturdis.redis import client
-from sturdis.redis.client import Link
-from sturdis.replies import count
+from sturdis.model.replies import count
 
 FSYNC_WITHIN = 2.5
 """Seconds to wait for fsyncs. Under writes, `everysec` begins one each second."""

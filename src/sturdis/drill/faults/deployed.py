@@ -5,17 +5,17 @@ import signal
 from contextlib import suppress
 from dataclasses import replace
 
-from sturdis import replies
-from sturdis.address import Address, Sentinels
+from sturdis.access.local import files, ports, survey
+from sturdis.access.local.process import RUN_MODULE
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.sentinels import SentinelLinks
+from sturdis.deploy.up.sentinel import layout
+from sturdis.deploy.up.sentinel.layout import Parts
 from sturdis.drill.faults.rig_fault import require
 from sturdis.drill.local.bare import Workshop
 from sturdis.errors import SturdisError
-from sturdis.local import files, ports, survey
-from sturdis.local.process import RUN_MODULE
-from sturdis.redis.client import Link
-from sturdis.redis.sentinels import SentinelLinks
-from sturdis.up.sentinel import layout
-from sturdis.up.sentinel.layout import Parts
+from sturdis.model import replies
+from sturdis.model.address import Address, Sentinels
 
 WITHIN = 90.0
 """Timeout in seconds for a start, a sync or a failover."""

@@ -12,6 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Destroyed, Event, PowerCut
 from sturdis.drill.fault_options import Moment
@@ -27,9 +30,6 @@ from sturdis.drill.local.rig import Rig, RigPlan, lacking, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.local.shim import Shim, SwitchWord
 from sturdis.drill.scenario import Figures
-from sturdis.local.clock import wait_for
-from sturdis.redis import client
-from sturdis.redis.client import Link
 
 FSYNC_WITHIN = 2.5
 """Longest wait for the next fsync under load, in seconds: `everysec` begins one each second."""

@@ -11,8 +11,7 @@ from typing import Any
 
 from msgspec import structs
 
-from sturdis.address import Address
-from sturdis.aof import guard
+from sturdis.deploy.up.sentinel import layout
 from sturdis.drill import fault_options, journal
 from sturdis.drill.events import Event, Killed, Served
 from sturdis.drill.faults.deployed import Deployed
@@ -22,7 +21,8 @@ from sturdis.drill.local.rig import Rig
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import ResumeProcess
 from sturdis.errors import SturdisError
-from sturdis.up.sentinel import layout
+from sturdis.model.address import Address
+from sturdis.model.aof import guard
 
 JOBS = """\
 local found = {}

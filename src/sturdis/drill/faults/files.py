@@ -10,9 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from sturdis.aof import guard
-from sturdis.aof.resp import MULTI, Layout, Span, layout
-from sturdis.aof.scan import Tail, scan
+from sturdis.access.local import data_folder
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Destroyed, Event
 from sturdis.drill.faults import trials
@@ -20,9 +19,10 @@ from sturdis.drill.faults.rig_fault import RigFault, destroyed, last_unit_end
 from sturdis.drill.faults.trials import CopiesFault, Trial, TrialServer, WrittenFiles
 from sturdis.drill.local.server import CLOCK
 from sturdis.errors import DataError, DrillError, SturdisError
-from sturdis.local import data_folder
-from sturdis.redis.client import Link
-from sturdis.replies import strings
+from sturdis.model.aof import guard
+from sturdis.model.aof.resp import MULTI, Layout, Span, layout
+from sturdis.model.aof.scan import Tail, scan
+from sturdis.model.replies import strings
 
 TRIES = 100
 """Maximum random draws to find a cut inside a command or transaction; nine in ten are."""

@@ -7,18 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from sturdis import spec
-from sturdis.address import Address
-from sturdis.bullmq.queues import BATCH
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.rig_fault import RigFault
 from sturdis.drill.local.rig import RigPlan
 from sturdis.drill.scenario import Figures
 from sturdis.errors import TargetError
-from sturdis.local.clock import wait_for
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply, strings
+from sturdis.model import spec
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import BATCH
+from sturdis.model.replies import ErrorReply, Reply, strings
 
 REFUSED_WITHIN = 10.0
 """Longest wait for the first refused write, in seconds."""

@@ -12,7 +12,8 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any
 
-from sturdis.address import Address
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.drill.events import Acknowledged, Event
 from sturdis.drill.faults.proxy import Proxy
@@ -23,8 +24,7 @@ from sturdis.drill.local.rig import RigPlan, lacking, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import RemoveTable
 from sturdis.errors import SturdisError
-from sturdis.local.clock import wait_for
-from sturdis.redis.client import Link
+from sturdis.model.address import Address
 
 FAMILY = "inet"
 

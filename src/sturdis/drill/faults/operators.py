@@ -7,20 +7,20 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
-from sturdis import replies
-from sturdis.address import Address
-from sturdis.aof import guard
+from sturdis.access.local import ports
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis.client import Link
+from sturdis.deploy.up.sentinel import layout
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.deployed import WITHIN, Deployed
 from sturdis.drill.faults.rig_fault import RigFault, require
 from sturdis.drill.local.bare import BareServer, Workshop
 from sturdis.errors import SturdisError
-from sturdis.local import ports
-from sturdis.local.clock import wait_for
-from sturdis.redis.client import Link
-from sturdis.slots import slot_of
-from sturdis.up.sentinel import layout
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.aof import guard
+from sturdis.model.slots import slot_of
 
 KEYS = 1000
 """Number of keys written before a bug is replayed."""

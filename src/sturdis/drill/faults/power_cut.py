@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from sturdis.aof import guard, manifest
 from sturdis.drill.faults.rig_fault import jobs_in, last_unit_end
 from sturdis.drill.local.shim import FsyncRecord, NameChange, NameChangeKind, Shim
+from sturdis.model.aof import guard, manifest
 
 ZEROS_SHARE = 1 / 3
 """Share of cuts that leave trailing zeros, as on file systems that sync size before data."""

@@ -5,15 +5,15 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from sturdis.aof import guard
+from sturdis.access.local import data_folder
+from sturdis.access.local.clock import wait_for
 from sturdis.drill import fault_options, journal
 from sturdis.drill.events import Event, Killed
 from sturdis.drill.fault_options import Moment
 from sturdis.drill.faults.rig_fault import RigFault, require, temporary_files
 from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
-from sturdis.local import data_folder
-from sturdis.local.clock import wait_for
+from sturdis.model.aof import guard
 
 REWRITE_BEGINS_WITHIN = 5.0
 LOADING_BEGINS_WITHIN = 10.0

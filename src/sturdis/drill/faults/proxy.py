@@ -10,7 +10,7 @@ from collections.abc import Coroutine
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-from sturdis.local.ports import LOOPBACK
+from sturdis.access.local.ports import LOOPBACK
 
 CHUNK = 1 << 16
 MOST_WAITING = 64

@@ -15,20 +15,20 @@ from typing import Any, ClassVar
 
 from msgspec import structs
 
-from sturdis.address import Address, Sentinels
-from sturdis.aof import guard
-from sturdis.aof.resp import EXEC
-from sturdis.aof.scan import scan
-from sturdis.commands import PLAIN
-from sturdis.doctor.mend.heal import WriteState
+from sturdis.access.local.clock import POLL_SECONDS, wait_for
+from sturdis.access.local.process import RUN_MODULE
 from sturdis.drill.events import Destroyed, Event, Intent, Killed
 from sturdis.drill.load import log
 from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.scenario import Figures
 from sturdis.errors import DataError, DrillError, TargetError
-from sturdis.local.clock import POLL_SECONDS, wait_for
-from sturdis.local.process import RUN_MODULE
+from sturdis.health.doctor.mend.heal import WriteState
+from sturdis.model.address import Address, Sentinels
+from sturdis.model.aof import guard
+from sturdis.model.aof.resp import EXEC
+from sturdis.model.aof.scan import scan
+from sturdis.model.commands import PLAIN
 
 RECENT = 30_000
 """Look-back for recently added jobs, in milliseconds. Exceeds every tolerated loss window."""

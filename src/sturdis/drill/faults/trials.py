@@ -19,8 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from sturdis.address import Address
-from sturdis.aof import guard
+from sturdis.access.local import aof_guard, data_folder, process
+from sturdis.access.local.clock import wait_for
+from sturdis.access.redis.client import Link
 from sturdis.drill.faults.rig_fault import RigFault, require
 from sturdis.drill.journal import Journal
 from sturdis.drill.load.plan import LoadPlan
@@ -28,11 +29,10 @@ from sturdis.drill.load.process import PYTHON, LoadProcess
 from sturdis.drill.local.rig import Rig, not_served
 from sturdis.drill.undo import RemoveFolder
 from sturdis.errors import SturdisError, TargetError
-from sturdis.local import aof_guard, data_folder, process
-from sturdis.local.clock import wait_for
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply
-from sturdis.servers import Server
+from sturdis.model.address import Address
+from sturdis.model.aof import guard
+from sturdis.model.replies import ErrorReply, Reply
+from sturdis.model.servers import Server
 
 ENOUGH = 15_000
 """Minimum size in bytes of the generated incremental AOF: about 20 jobs."""

@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import ClassVar
 
-from sturdis import servers
+from sturdis.access.local import binaries, data_folder
+from sturdis.access.local.process import RUN_MODULE
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.rig_fault import RigFault
 from sturdis.drill.local.rig import not_served
 from sturdis.errors import DataError, DrillError
-from sturdis.local import binaries, data_folder
-from sturdis.local.process import RUN_MODULE
-from sturdis.servers import Server
+from sturdis.model import servers
+from sturdis.model.servers import Server
 
 UP_ENDS_WITHIN = 60.0
 """Longest wait for `sturdis up` to serve or to refuse, in seconds; it needs about one."""

@@ -12,11 +12,11 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from sturdis import formats
+from sturdis.access.local import files
 from sturdis.drill import events as drill_events
 from sturdis.drill.events import Event
 from sturdis.errors import DrillError
-from sturdis.local import files
+from sturdis.model import formats
 
 SUFFIX = ".events.jsonl"
 """File name suffix, after the writer's name."""

@@ -9,7 +9,7 @@ from enum import Enum
 
 import msgspec
 
-from sturdis.address import Address, Sentinels
+from sturdis.model.address import Address, Sentinels
 
 
 class JobKind(Enum):

@@ -13,10 +13,10 @@ from typing import IO, cast
 
 import msgspec
 
-from sturdis.commands import shell_command
+from sturdis.access.local.process import RUN_MODULE
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.errors import DrillError
-from sturdis.local.process import RUN_MODULE
+from sturdis.model.commands import shell_command
 
 PYTHON = (*RUN_MODULE, "sturdis.drill.load.python_bullmq")
 """The command of the load that uses Python's BullMQ, a dependency of Sturdis."""

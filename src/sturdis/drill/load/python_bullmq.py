@@ -26,8 +26,7 @@ from redis.asyncio.sentinel import Sentinel, SentinelManagedConnection
 from redis.backoff import ExponentialBackoff
 from redis.exceptions import RedisError
 
-from sturdis.address import Address, Sentinels
-from sturdis.bullmq import connection
+from sturdis.access.redis import redis_py
 from sturdis.drill.events import (
     Acknowledged,
     Done,
@@ -41,7 +40,8 @@ from sturdis.drill.load import plan as load_plan
 from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.load.plan import END, JobKind, JobOrder, LoadPlan
 from sturdis.errors import DrillError
-from sturdis.redis import redis_py
+from sturdis.model.address import Address, Sentinels
+from sturdis.model.bullmq import connection
 
 LEFT_AND_RETRIED = [
     exceptions.BusyLoadingError,
@@ -62,7 +62,7 @@ class MasterConnection(SentinelManagedConnection):
 
 
 def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redis:
-    """Return a client configured as `bullmq/connection` recommends, which retries forever.
+    """Return a client configured as `model/bullmq/connection` recommends, which retries forever.
 
     Args:
         address: The server's address and password.

@@ -5,14 +5,14 @@ from itertools import chain
 
 import msgspec
 
-from sturdis.address import Address
-from sturdis.bullmq.queues import Queue, counted, unfinished
+from sturdis.access.bullmq.queues import JobIds, read_jobs
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link, RefusedError, ask
 from sturdis.drill.events import JobState, Survey, SurveyedJob
 from sturdis.errors import TargetError
-from sturdis.local import clock
-from sturdis.redis.client import Link, RefusedError, ask
-from sturdis.redis.queues import JobIds, read_jobs
-from sturdis.replies import text
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue, counted, unfinished
+from sturdis.model.replies import text
 
 FIELDS = ("data", "failedReason", "ats", "stc")
 """The fields read from a job's hash. The UUID is inside `data`."""

@@ -5,16 +5,16 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sturdis import replies
-from sturdis.address import Address
+from sturdis.access.local import ports, process
+from sturdis.access.local.process import ServerProcess
+from sturdis.access.redis.client import Link
 from sturdis.drill import journal as journals
 from sturdis.drill.journal import Journal
 from sturdis.drill.undo import EndProcess
 from sturdis.errors import SturdisError
-from sturdis.local import ports, process
-from sturdis.local.process import ServerProcess
-from sturdis.redis.client import Link
-from sturdis.replies import ErrorReply, Reply
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply, Reply
 
 
 @dataclass(frozen=True)

@@ -16,11 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis import servers
-from sturdis.address import Address
-from sturdis.aof import guard, manifest
-from sturdis.aof.scan import scan
-from sturdis.doctor.mend.heal import HealTarget
+from sturdis.access.local import aof_guard, binaries, data_folder, ports, process
+from sturdis.access.redis.client import Link
 from sturdis.drill import journal as journals
 from sturdis.drill.events import Killed, Served
 from sturdis.drill.journal import Journal
@@ -28,16 +25,19 @@ from sturdis.drill.local.server import CLOCK, LocalServer
 from sturdis.drill.local.shim import Shim
 from sturdis.drill.undo import EndProcess, RemoveCgroup, ResumeProcess, Unmount
 from sturdis.errors import DrillError, SturdisError
-from sturdis.invocation import sturdis
-from sturdis.local import aof_guard, binaries, data_folder, ports, process
-from sturdis.redis.client import Link
-from sturdis.render import redis_conf
-from sturdis.replies import Reply
-from sturdis.spec import Spec
+from sturdis.health.doctor.mend.heal import HealTarget
+from sturdis.model import servers
+from sturdis.model.address import Address
+from sturdis.model.aof import guard, manifest
+from sturdis.model.aof.scan import scan
+from sturdis.model.render import redis_conf
+from sturdis.model.replies import Reply
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.aof.guard import GuardResult
-    from sturdis.local.process import ServerProcess
+    from sturdis.access.local.process import ServerProcess
+    from sturdis.model.aof.guard import GuardResult
 
 CGROUPS = Path("/sys/fs/cgroup")
 

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import msgspec
 
-from sturdis import replies
-from sturdis.address import Address
+from sturdis.access.local import clock, data_folder, running, survey
+from sturdis.access.local.data_folder import Holder
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.reconnecting import ReconnectingLink
 from sturdis.drill import journal
 from sturdis.drill.events import Killed, Served
 from sturdis.errors import DrillError, SturdisError
-from sturdis.invocation import sturdis
-from sturdis.local import clock, data_folder, running, survey
-from sturdis.local.data_folder import Holder
-from sturdis.redis.client import Link
-from sturdis.redis.reconnecting import ReconnectingLink
-from sturdis.replies import Command, Reply
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.replies import Command, Reply
+from sturdis.text.invocation import sturdis
 
 
 class SystemClock:

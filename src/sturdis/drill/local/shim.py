@@ -20,7 +20,7 @@ from pathlib import Path
 import platformdirs
 
 from sturdis.errors import DrillError
-from sturdis.invocation import sturdis
+from sturdis.text.invocation import sturdis
 
 SOURCE = Path(__file__).with_name("shim.c")
 

@@ -4,12 +4,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.invariants import JobFacts
+from sturdis.access.bullmq import events
+from sturdis.access.redis import fallbacks
+from sturdis.access.redis.client import RefusedError, ask, ask_each
+from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq.invariants import JobFacts
+from sturdis.model.replies import Command, count, strings
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis import events, fallbacks
-from sturdis.redis.client import RefusedError, ask, ask_each
-from sturdis.replies import Command, count, strings
 
 MAX_EVENTS = 20_000
 """Events to read: twice the 10,000 that BullMQ keeps by default."""

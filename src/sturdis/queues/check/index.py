@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
 
 SCHEMA = """
 CREATE TABLE listed (

@@ -3,16 +3,16 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.invariants import JobFacts, JobFields
-from sturdis.bullmq.keys import RESERVED
-from sturdis.bullmq.problems import Kind
+from sturdis.access.redis.client import ask, ask_each
+from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq.invariants import JobFacts, JobFields
+from sturdis.model.bullmq.keys import RESERVED
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.replies import Command, Reply, count, strings, text
 from sturdis.queues.check import evidence as check_evidence
 from sturdis.queues.check.index import Finding
 from sturdis.queues.check.states import CheckedQueue, scored_states
-from sturdis.redis.client import ask, ask_each
-from sturdis.replies import Command, Reply, count, strings, text
-from sturdis.units import lasting, printable
+from sturdis.text.units import lasting, printable
 
 Jobs = dict[bytes, JobFacts]
 

@@ -5,16 +5,16 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.keys import ID_DIGITS, RESERVED
-from sturdis.bullmq.layout import KeyKind, Role
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import FINISHED, Queue, holding
+from sturdis.access.redis import budget, fallbacks
+from sturdis.access.redis.client import Link, ask, ask_each
+from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq.keys import ID_DIGITS, RESERVED
+from sturdis.model.bullmq.layout import KeyKind, Role
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import FINISHED, Queue, holding
+from sturdis.model.replies import Command, Reply, strings
 from sturdis.queues.check.index import Topic
 from sturdis.queues.check.states import CheckedQueue, scored_states
-from sturdis.redis import budget, fallbacks
-from sturdis.redis.client import Link, ask, ask_each
-from sturdis.replies import Command, Reply, strings
 
 SAMPLES = 64
 """Entries of a key that MEMORY USAGE measures: all fields of a job, and a sample of a long list."""

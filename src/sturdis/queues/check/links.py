@@ -3,22 +3,23 @@
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from sturdis.bullmq import invariants, layout, releases
-from sturdis.bullmq import schedulers as model
-from sturdis.bullmq.failures import error_line
-from sturdis.bullmq.invariants import JobFields
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.schedulers import ScheduledJob, Scheduler
-from sturdis.jobs.lists import without_markers
-from sturdis.jobs.reader import scan_members
+from sturdis.access.bullmq import flows, schedulers
+from sturdis.access.bullmq.lists import without_markers
+from sturdis.access.bullmq.reader import scan_members
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import ask, ask_each
+from sturdis.model.bullmq import invariants, layout, releases
+from sturdis.model.bullmq import schedulers as model
+from sturdis.model.bullmq.failures import error_line
+from sturdis.model.bullmq.invariants import JobFields
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler
+from sturdis.model.replies import count, strings, text
 from sturdis.queues.check import evidence as check_evidence
 from sturdis.queues.check.index import BATCH, Finding
 from sturdis.queues.check.jobs import fields_command, to_fields
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.redis import budget, flows, schedulers
-from sturdis.redis.client import ask, ask_each
-from sturdis.replies import count, strings, text
-from sturdis.units import lasting, printable
+from sturdis.text.units import lasting, printable
 
 SAMPLED_SCHEDULERS = 1_000
 """Maximum number of schedulers read per queue when the check has a time limit."""

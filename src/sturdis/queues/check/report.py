@@ -6,22 +6,22 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.keys import STATES
-from sturdis.bullmq.problems import Kind, Problem
-from sturdis.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
-from sturdis.bullmq.text import escaped, to_text
-from sturdis.local import clock
+from sturdis.access.bullmq import events
+from sturdis.access.bullmq.queues import WorkerConnection
+from sturdis.access.local import clock
+from sturdis.access.redis.client import ask_each
+from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
+from sturdis.model.bullmq.text import escaped, to_text
+from sturdis.model.replies import Reply, count, text
 from sturdis.queues.check.database import LAST_ROUND, DatabaseCheck
 from sturdis.queues.check.index import Finding
 from sturdis.queues.check.keys import EXAMPLES, OTHER, SAMPLES, Tally
 from sturdis.queues.memory import NORMAL
-from sturdis.redis import events
-from sturdis.redis.client import ask_each
-from sturdis.redis.fallbacks import key_sizes
-from sturdis.redis.queues import WorkerConnection
-from sturdis.replies import Reply, count, text
-from sturdis.units import lasting, printable
+from sturdis.text.units import lasting, printable
 
 ABANDONED_MS = 7 * 86_400_000
 

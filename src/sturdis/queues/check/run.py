@@ -11,21 +11,21 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
-from sturdis import ignore as ignoring
-from sturdis.bullmq.coverage import Coverage
-from sturdis.bullmq.problems import Kind, Problem, Severity
-from sturdis.bullmq.queues import MemoryShare, Queue, QueueSnapshot
-from sturdis.jobs import discovery
-from sturdis.jobs.spill import spill
+from sturdis.access.bullmq import discovery, queues, search
+from sturdis.access.bullmq.search import QueueSearch
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.masters import Masters
+from sturdis.model import ignore as ignoring
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.problems import Kind, Problem, Severity
+from sturdis.model.bullmq.queues import MemoryShare, Queue, QueueSnapshot
+from sturdis.model.replies import ErrorReply
 from sturdis.queues.check import index as check_index
 from sturdis.queues.check.database import LAST_ROUND, Budget, DatabaseCheck, Progress
 from sturdis.queues.check.index import Finding, Index
 from sturdis.queues.check.report import merge_shares, problems_of, shares_of
-from sturdis.redis import keyspace, queues, search
-from sturdis.redis.client import Link, RefusedError
-from sturdis.redis.masters import Masters
-from sturdis.redis.search import QueueSearch
-from sturdis.replies import ErrorReply
 
 __all__ = ["Budget", "Checked", "Report", "can_measure", "check", "checking"]
 

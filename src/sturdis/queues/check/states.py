@@ -8,17 +8,16 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from sturdis.bullmq import layout, schedulers
-from sturdis.bullmq.keys import is_marker
-from sturdis.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.jobs import reader
-from sturdis.jobs.export_format import SCORED
-from sturdis.jobs.lists import PAGE, ListWalk
+from sturdis.access.bullmq import flows, reader
+from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.bullmq.lists import PAGE, ListWalk
+from sturdis.access.redis.client import Link, ask
+from sturdis.model.bullmq import layout, schedulers
+from sturdis.model.bullmq.keys import is_marker
+from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.model.replies import Command, Reply, strings
 from sturdis.queues.check.index import Index, Topic
 from sturdis.queues.export_jobs import LISTS
-from sturdis.redis import flows
-from sturdis.redis.client import Link, ask
-from sturdis.replies import Command, Reply, strings
 
 SHORT = 1_000
 """List entries that one LRANGE reads when a suspect is inspected. Longer lists are paged."""

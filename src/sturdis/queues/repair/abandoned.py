@@ -4,15 +4,15 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from sturdis.bullmq import invariants, layout
-from sturdis.bullmq.keys import RESERVED, KeyKind
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs import scripts
+from sturdis.access.bullmq import events, scripts
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask, ask_each, steps
+from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq.keys import RESERVED, KeyKind
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import text
 from sturdis.queues import export_run
 from sturdis.queues.check.run import Checked
-from sturdis.redis import events, keyspace
-from sturdis.redis.client import Link, ask, ask_each, steps
-from sturdis.replies import text
 
 AT_ONCE = 200
 """Keys per SCAN page. A page is deleted in one call, with its jobs' logs and flow keys."""

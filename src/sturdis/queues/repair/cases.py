@@ -8,16 +8,15 @@ from itertools import chain, islice
 
 from msgspec import Struct, field
 
-from sturdis.bullmq import invariants, layout, schedulers
-from sturdis.bullmq.layout import RedisType
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import Queue
-from sturdis.jobs import reader
-from sturdis.jobs.export_format import SCORED, SavedKey, to_bytes, to_text
+from sturdis.access.bullmq import flows, reader
+from sturdis.access.bullmq.export_format import SCORED, SavedKey, to_bytes, to_text
+from sturdis.access.redis.client import Link, ask, ask_each
+from sturdis.model.bullmq import invariants, layout, schedulers
+from sturdis.model.bullmq.layout import RedisType
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import mapping, text
 from sturdis.queues.check.index import Finding
-from sturdis.redis import flows
-from sturdis.redis.client import Link, ask, ask_each
-from sturdis.replies import mapping, text
 
 CHILDREN_AT_ONCE = 50
 

@@ -3,7 +3,7 @@ local LISTS = {"wait", "paused", "active"}
 local SORTED = {"prioritized", "delayed", "waiting-children", "completed", "failed"}  -- liveliest first
 local PARTS = {logs = "list", dependencies = "set", processed = "hash", failed = "hash", unsuccessful = "zset"}
 
--- As `JobFields.stamp` in bullmq/invariants.py; nil: the key is no hash.
+-- As `JobFields.stamp` in model/bullmq/invariants.py; nil: the key is no hash.
 local function stamp_of(job)
   local fields = redis.pcall("HMGET", job, "timestamp", "processedOn", "finishedOn", "ats", "atm",
     "attemptsMade", "parentKey", "gid", "repairedOn")

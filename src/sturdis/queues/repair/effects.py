@@ -3,9 +3,10 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from sturdis.bullmq import layout
-from sturdis.bullmq.problems import Kind, Problem
-from sturdis.bullmq.queues import Queue, QueueSnapshot
+from sturdis.access.redis import keyspace
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.queues.check import links as check_links
 from sturdis.queues.check.index import BATCH, Finding
 from sturdis.queues.check.keys import EXAMPLES
@@ -13,7 +14,6 @@ from sturdis.queues.check.report import to_problem
 from sturdis.queues.check.run import Checked
 from sturdis.queues.check.states import CheckedQueue
 from sturdis.queues.repair.run import Outcome
-from sturdis.redis import keyspace
 
 
 def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Problem]:

@@ -5,8 +5,8 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from sturdis.bullmq.problems import Kind, Problem, Severity
-from sturdis.bullmq.queues import Queue
+from sturdis.model.bullmq.problems import Kind, Problem, Severity
+from sturdis.model.bullmq.queues import Queue
 
 Action = Literal[
     "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "relist", "requeue",

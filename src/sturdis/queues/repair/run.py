@@ -10,14 +10,17 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from sturdis.bullmq.invariants import LEAKS
-from sturdis.bullmq.layout import JOB_PARTS
-from sturdis.bullmq.problems import Kind
-from sturdis.bullmq.queues import SPARE_IDS, Queue
-from sturdis.jobs import reader, releases, scripts
-from sturdis.jobs.export_format import FIX, ORPHANED, SCORED, to_text
-from sturdis.jobs.lists import ListCursor, ListWatch
-from sturdis.local import clock
+from sturdis.access.bullmq import queues, reader, releases, scripts
+from sturdis.access.bullmq.export_format import FIX, ORPHANED, SCORED, to_text
+from sturdis.access.bullmq.lists import ListCursor, ListWatch
+from sturdis.access.local import clock
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link, ask
+from sturdis.model.bullmq.invariants import LEAKS
+from sturdis.model.bullmq.layout import JOB_PARTS
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import SPARE_IDS, Queue
+from sturdis.model.replies import count
 from sturdis.queues.check.index import Finding
 from sturdis.queues.check.run import Checked
 from sturdis.queues.export_jobs import LISTS
@@ -26,9 +29,6 @@ from sturdis.queues.repair import cases as repair_cases
 from sturdis.queues.repair.cases import Case
 from sturdis.queues.repair.plan import Plan, Step
 from sturdis.queues.undo_file import Export
-from sturdis.redis import budget, keyspace, queues
-from sturdis.redis.client import Link, ask
-from sturdis.replies import count
 
 SAVED_AT_ONCE = 100
 """Fixes that are exported per fsync."""

@@ -3,14 +3,14 @@
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
 
-from sturdis.bullmq.queues import Queue
-from sturdis.bullmq.text import escaped
-from sturdis.jobs import scripts
-from sturdis.jobs.export_format import FixLine, to_bytes
-from sturdis.jobs.restore.destination import REPLY_SECONDS, Destination
-from sturdis.jobs.restore_file import queue_of
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.export_format import FixLine, to_bytes
+from sturdis.access.bullmq.restore.destination import REPLY_SECONDS, Destination
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.redis import keyspace
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import escaped
 from sturdis.queues.repair.run import cases_per_script
-from sturdis.redis import keyspace
 
 _WHY_NOT = dict.fromkeys(
     ("drop", "forget", "move", "unlist", "unschedule"), "its keys were written since"

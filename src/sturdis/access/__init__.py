@@ -1,0 +1,5 @@
+"""I/O that the commands share: Redis, BullMQ's keys, Kubernetes and the local machine.
+
+Code belongs here if it reads or writes something outside the process. What the result means belongs
+in `model`, and what to do about it belongs in the command.
+"""

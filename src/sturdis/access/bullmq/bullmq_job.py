@@ -1,0 +1,163 @@
+"""Runs one real BullMQ job through a server, below a prefix that is removed afterwards."""
+
+import asyncio
+import time
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from uuid import uuid4
+
+from bullmq import Queue, Worker
+from bullmq.job import Job
+from redis.asyncio import Connection, Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.exceptions import NoPermissionError, RedisError, ResponseError
+
+from sturdis.access import system
+from sturdis.access.redis import redis_py
+from sturdis.access.redis.client import SET_NAME
+from sturdis.access.redis.redis_py import error_line
+from sturdis.model.address import Address
+from sturdis.model.bullmq import keys
+from sturdis.model.facts import JobRun, Refused, Unseen
+from sturdis.model.replies import ErrorReply
+
+QUEUE = "probe"
+JOB_ID = "job"
+"""Fixed, so that the job can be removed even if the reply to its add is lost."""
+
+JOB_SECONDS = 5.0
+"""Longest wait for the job to complete; a local one takes about 10 ms."""
+
+REPLY_SECONDS = 12.0
+"""Longest wait for one reply: a worker blocks for up to 10 s on an empty queue."""
+
+
+def left_by(prefix: str) -> tuple[str, ...]:
+    """Return the name of every key that a run below `prefix` may leave."""
+    return (*keys.of_queue(prefix, QUEUE), *keys.of_job(prefix, QUEUE, JOB_ID))
+
+
+def run(
+    address: Address, prefix: str, *, seconds: float = JOB_SECONDS
+) -> JobRun | Refused | Unseen:
+    """Add one job below `prefix`, process it, and remove every key of the queue.
+
+    `seconds` is the longest wait for each of these steps.
+    """
+    with warnings.catch_warnings():
+        # BullMQ warns of a policy other than noeviction; the check memory.policy reports it.
+        warnings.simplefilter("ignore")
+        try:
+            return asyncio.run(_run(address, prefix, seconds))
+        except TimeoutError:  # a subclass of OSError
+            return Refused(f"the job was not completed within {seconds:.0f} s")
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            return Refused(f"BullMQ does not understand the server's replies: {error}")
+        except (RedisError, OSError, _WorkerError) as error:
+            reply = error_line(error)
+            if isinstance(error, NoPermissionError) or ErrorReply(reply).withheld:
+                return Unseen(f"this user may not run BullMQ's commands: {reply}")
+            return Refused(reply)
+
+
+class _WorkerError(Exception):
+    """An error that a worker reported, and that is not one of its connection."""
+
+
+async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
+    sent = str(uuid4())
+    queue = Queue(QUEUE, {"connection": _client(address), "prefix": prefix})
+    try:
+        started = time.perf_counter()
+        adding = queue.add("probe", {"sent": sent}, {"jobId": JOB_ID})
+        await asyncio.wait_for(adding, seconds)
+        returned = await _process(address, prefix, seconds)
+        taken = (time.perf_counter() - started) * 1000
+        state = await asyncio.wait_for(queue.getJobState(JOB_ID), seconds)
+        return JobRun(f"{prefix}:{QUEUE}", JOB_ID, state, sent, returned, taken)
+    finally:
+        async with asyncio.timeout(REPLY_SECONDS):
+            try:
+                await _remove(queue.client, left_by(prefix))
+            finally:
+                await queue.close()
+
+
+async def _remove(client: Redis, leftover_keys: Sequence[str]) -> None:
+    try:
+        await client.unlink(*leftover_keys)
+    except ResponseError:  # a user or a server without UNLINK
+        await client.delete(*leftover_keys)
+
+
+async def _process(address: Address, prefix: str, seconds: float) -> str:
+    """Process the queue until its first job has ended, and return the job's result."""
+    ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def echo(job: Job, _token: str) -> str:
+        return str(job.data["sent"])
+
+    def finish(_job: Job, result: object) -> None:
+        if not ended.done():
+            ended.set_result(str(result))
+
+    def fail(error: BaseException | None, *_rest: object) -> None:
+        if error is not None and not ended.done():
+            ended.set_exception(_cause(error))
+
+    def fail_with_worker(run: asyncio.Future[None]) -> None:
+        if not run.cancelled():
+            fail(run.exception())
+
+    worker = Worker(
+        QUEUE,
+        echo,
+        {"connection": _client(address), "prefix": prefix, "autorun": False},
+    )
+    # The Python worker stops where CLIENT SETNAME is refused; the one for Node does not need it.
+    worker.clientName = ""
+    worker.on("completed", finish)
+    worker.on("failed", finish)
+    worker.on("error", fail)
+    running = asyncio.ensure_future(worker.run())
+    running.add_done_callback(fail_with_worker)
+    try:
+        return await asyncio.wait_for(ended, seconds)
+    finally:
+        await asyncio.wait_for(worker.close(force=True), seconds)
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+
+
+def _cause(error: BaseException) -> BaseException:
+    """Return the error of the connection that a worker wrapped in its own, if there is one."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, RedisError | OSError):
+            return cause
+        cause = cause.__context__
+    return _WorkerError(str(error))
+
+
+def _client(address: Address) -> Redis:
+    """Return a client for a queue or a worker. It never retries, so that the check ends."""
+    if port := system.port_of(address.path):
+        address = replace(address, host=system.LOOPBACK, port=port, path="")
+    return redis_py.client(
+        address,
+        protocol=2,  # redis-py does not fall back on it where HELLO is refused
+        decode_responses=True,
+        retry=Retry(NoBackoff(), 0),
+        socket_timeout=REPLY_SECONDS,
+        redis_connect_func=_connect,
+    )
+
+
+async def _connect(connection: Connection) -> None:
+    await connection.on_connect()
+    await connection.send_command(*SET_NAME)
+    with suppress(ResponseError):
+        await connection.read_response()

@@ -1,0 +1,108 @@
+"""Finds the queues that a task works on: those that are named, or all of a server."""
+
+from collections.abc import Collection, Container, Sequence
+
+from sturdis.access.bullmq import queues, search
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import UsageError
+from sturdis.model.bullmq import suggest
+from sturdis.model.bullmq.coverage import WHOLE, Coverage
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.replies import ErrorReply
+from sturdis.text.invocation import sturdis
+
+
+def find(
+    masters: Masters, names: Sequence[Queue] = (), *, progress: search.Progress | None = None
+) -> tuple[list[QueueSnapshot], Coverage]:
+    """Return the named queues, or else all, and how much of the server was searched for them.
+
+    If the address names a database, only that one is searched.
+
+    Raises:
+        UsageError: `usage`: a named queue does not exist.
+        RefusedError: The user may not list or read keys.
+    """
+    snapshots: list[QueueSnapshot] = []
+    if names:
+        for queue in dict.fromkeys(names):
+            with keyspace.selected(link := masters.link_of(queue), queue.db):
+                snapshots.append(existing(link, queue))
+        return snapshots, WHOLE
+    searched = search.search_names(
+        masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress,
+        any_bytes=True,
+    )  # fmt: skip
+    for db, possible in searched.databases.items():
+        for _name, link, local_names in masters.with_queues(possible.names):
+            with keyspace.selected(link, db):
+                snapshots += _read_queues(link, local_names, possible.guessed)
+    return snapshots, search.updated(searched.coverage, masters)
+
+
+def find_again(
+    masters: Masters, known: Collection[Queue], skipped: Container[Queue]
+) -> tuple[list[QueueSnapshot], Coverage]:
+    """Find all queues except `skipped`, with fewer commands than `find`.
+
+    The queues in `known`, from an earlier search, are read directly instead of sampling keys.
+    """
+    searched = search.search_names(
+        masters, own_db_only=masters.entry.is_of_db, any_bytes=True,
+        least_step=search.MOST_KEYS_A_STEP,
+    )  # fmt: skip
+    snapshots: list[QueueSnapshot] = []
+    for db, possible in searched.databases.items():
+        names = dict.fromkeys((*(queue for queue in known if queue.db == db), *possible.names))
+        for _name, link, local_names in masters.with_queues(
+            queue for queue in names if queue not in skipped
+        ):
+            with keyspace.selected(link, db):
+                snapshots += _read_queues(link, local_names, possible.guessed.difference(known))
+    return snapshots, search.updated(searched.coverage, masters)
+
+
+def _read_queues(
+    link: Link, names: Sequence[Queue], guessed: Container[Queue]
+) -> list[QueueSnapshot]:
+    """Read the queues among these names, skipping guessed names that the ACL forbids."""
+    try:
+        return queues.look(link, names)
+    except RefusedError as error:
+        if not ErrorReply(str(error)).forbidden:
+            raise
+    snapshots = queues.look(link, [name for name in names if name not in guessed])
+    asked = [name for name in names if name in guessed]
+    replies = link.call_all([("EXISTS", name.key("id")) for name in asked])
+    pairs = zip(asked, replies, strict=True)
+    return snapshots + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
+
+
+def existing(link: Link, queue: Queue) -> QueueSnapshot:
+    """Read a snapshot of a queue that must exist.
+
+    Raises:
+        UsageError: `usage`: there is no such queue.
+        RefusedError: The user may not read it.
+    """
+    snapshots = queues.look(link, [queue])
+    if not snapshots:
+        raise UsageError(
+            "usage",
+            f"there is no queue {queue}",
+            why="none of its keys exists, or they are not those of a queue",
+            do=f"{_suggestion(link, queue)}`{sturdis()} queues` with the same options lists all; "
+            "name the prefix if it is not bull: PREFIX:QUEUE",
+        )
+    return snapshots[0]
+
+
+def _suggestion(link: Link, queue: Queue) -> str:
+    try:
+        snapshots = search.search_briefly(link).queues
+    except RefusedError:
+        return ""
+    nearest = suggest.nearest(queue, (snapshot.queue for snapshot in snapshots))
+    return f"{suggest.question(nearest)} " if nearest else ""

@@ -1,0 +1,157 @@
+"""Reads BullMQ's events streams. The queue's database must be selected.
+
+Every function raises `RefusedError` if the user may not read the stream, and `NoRoomError` if
+the server has too little free memory to send its events.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.access.redis import budget, ranges
+from sturdis.access.redis.client import Connection, NoRoomError, ask, checked
+from sturdis.access.redis.room import MIN_BYTES
+from sturdis.model.bullmq.events import Event, just_after, just_before, order, parse
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command, Reply, count, text
+
+PAGE = 1_000
+"""Events that one command reads: other clients wait about 1 ms."""
+
+TAKEN_BYTES = 2 << 20
+"""Where `take` stops: events hold the jobs' return values."""
+
+Break = Literal["", "trimmed", "reset", "rollback"]
+"""Why an event is missing from a stream.
+
+`trimmed`: it was trimmed, perhaps with later events. `reset`: the stream was deleted. `rollback`:
+the stream is back in an earlier state.
+"""
+
+
+class Extent(Struct, frozen=True):
+    """The range of events in a stream. The ids are empty if it has none."""
+
+    first: str = ""
+    last: str = ""
+    """Of a stream that was trimmed to nothing, the last event that it had."""
+    added: int | None = None
+    """The stream's `entries-added`; None if the server does not report it."""
+    is_untrimmed: bool = False
+    """Whether the stream is known never to have been trimmed."""
+
+    def break_after(self, missing: str) -> Break:
+        """Return why the stream lacks an event that it once had."""
+        if self.last and order(self.first or self.last) < order(missing):
+            return "rollback"
+        return "reset" if self.is_untrimmed else "trimmed"
+
+
+def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[list[Event] | None]:
+    """Yield the latest events of each queue, the newest first; None if there is no room for them.
+
+    There may be fewer than `number` if they are large.
+    """
+    commands = [("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number) for queue in queues]
+    for events in _read_ranges(link, commands):
+        try:
+            yield take(events, number)
+        except NoRoomError:
+            yield None
+
+
+def take(events: Iterable[Event], number: int) -> list[Event]:
+    """Return the first events: `number` of them, or as few as two if they are large."""
+    taken, size = [], 0
+    for event in islice(events, number):
+        taken.append(event)
+        size += _size(event)
+        if size > TAKEN_BYTES and len(taken) > 1:
+            break
+    return taken
+
+
+def _size(event: Event) -> int:
+    return sum(map(len, event.fields.values()))
+
+
+def last_id(link: Connection, queue: Queue, until: str = "+") -> str:
+    """Return the id of the newest event up to an id; empty if there is none."""
+    (events,) = _read_ranges(link, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
+    return next((event.id for event in events), "")
+
+
+def extent(link: Connection, queue: Queue) -> Extent:
+    """Return which events a queue's stream holds."""
+    key = queue.key("events")
+    ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
+    oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
+    reply = None
+    size = sum(math.inf if event.is_cut else _size(event) for event in (*oldest, *newest))
+    if size <= MIN_BYTES or size <= budget.room(link).batch:  # XINFO returns both events
+        (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
+    if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
+        info, is_missing = {}, ask(link, [("EXISTS", key)]) == [0]
+    else:
+        info, is_missing = dict(zip(reply[::2], reply[1::2], strict=True)), False
+    added = count(info[b"entries-added"]) if b"entries-added" in info else None
+    if added is not None:
+        is_untrimmed = added == info.get(b"length")
+    else:  # Redis 6.2 does not count, but only a queue's first job has the id 1
+        starts_with_first_job = [(event.kind, event.job) for event in oldest] == [("added", b"1")]
+        is_untrimmed = is_missing or starts_with_first_job
+    if not (oldest and newest):
+        last = "" if info.get(b"length") else text(info.get(b"last-generated-id", b""))
+        return Extent("", "" if last == "0-0" else last, added, is_untrimmed)
+    return Extent(oldest[0].id, newest[0].id, added, is_untrimmed)
+
+
+def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
+    """Return whether the queue's events stream still contains every one of `event_ids`.
+
+    Trimming removes the oldest events first, so all later events are then present too.
+    """
+    key = queue.key("events")
+    commands = [("XRANGE", key, event_id, event_id, "COUNT", 1) for event_id in {*event_ids}]
+    return all(event_ids) and all(take(events, 1) for events in _read_ranges(link, commands))
+
+
+def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
+    """Yield the events after one id, or from the oldest, up to another."""
+    if last == "+" or order(after) < order(last):
+        yield from read_range(link, queue, "XRANGE", just_after(after), last)
+
+
+def read_range(
+    link: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
+) -> Iterator[Event]:
+    """Yield the events from one id to another, including both."""
+    (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE)])
+    yield from events
+
+
+def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
+    """Read the first page of each range at once, and the later ones when they are needed."""
+    replies = budget.call_all(link, commands, is_divisible=True)
+    return [_continued(link, *asked) for asked in zip(commands, replies, strict=True)]
+
+
+def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
+    verb, key, _first, *rest = command
+    while True:
+        if reply is budget.NO_ROOM:
+            entries, has_more = ranges.first_page(link, command)
+            events = parse(entries)
+        else:
+            events = parse(checked(command, reply))
+            has_more = len(events) == command[-1]
+        yield from events
+        if not has_more:
+            return
+        following = just_after if verb == "XRANGE" else just_before
+        command = (verb, key, following(events[-1].id), *rest)
+        if reply is not budget.NO_ROOM:
+            (reply,) = budget.call_all(link, [command], is_divisible=True)

@@ -1,0 +1,111 @@
+"""Writes export files. A file gets its final name only once it is complete."""
+
+import errno
+import os
+import secrets
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from io import FileIO
+from pathlib import Path
+
+from sturdis.access.bullmq.export_format import End, Header, QueuePart, Source, encode
+from sturdis.access.local.files import sync_folder
+from sturdis.errors import OutputError
+
+OTHER_OUTPUT = "name another file with --output FILE"
+OTHER_TMPDIR = "set TMPDIR to a folder with free space, and run this again"
+
+_WRITTEN_AT_ONCE = 1 << 16
+
+
+class LineFile(FileIO):
+    """A new, unbuffered file that only its owner can read."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+    def append(self, lines: Iterable[bytes]) -> int:
+        """Write encoded lines, and return their number."""
+        pending, number = bytearray(), 0
+        for line in lines:
+            pending += line
+            number += 1
+            if len(pending) >= _WRITTEN_AT_ONCE:
+                self._drain(pending)
+        self._drain(pending)
+        return number
+
+    def _drain(self, pending: bytearray) -> None:
+        while pending:
+            del pending[: self.write(pending)]
+
+
+@contextmanager
+def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
+    """Convert an OSError in the block into `output.file`. `effect` names its consequence."""
+    try:
+        yield
+    except OSError as error:
+        headline, why = f"{path} cannot be written, so {effect}", error.strerror or str(error)
+        raise OutputError("output.file", headline, why=why, do=advice) from error
+
+
+class ExportFile(AbstractContextManager["ExportFile"]):
+    """A new export file that only its owner can read. It is deleted unless `finish` is called.
+
+    Args:
+        path: The file's final path.
+        source: The server that its jobs are read from.
+        name: The file id, which a restore records on the server. Random if empty.
+        advice: What the user can do if it cannot be written.
+
+    Raises:
+        OutputError: `output.file`, also from each method: it exists, or cannot be written.
+    """
+
+    def __init__(
+        self, path: Path, source: Source, name: str = "", advice: str = OTHER_OUTPUT
+    ) -> None:
+        self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
+        self._lines = 0
+        with self._reported(), ExitStack() as on_failure:
+            self._require_free()
+            self._partial = path.with_name(f"{path.name[:48]}.{secrets.token_hex(6)}.partial")
+            self._file = LineFile(self._partial)
+            on_failure.push(self)
+            started = datetime.now(UTC).isoformat(timespec="seconds")
+            self._file.append([encode(Header(file=self.name, source=source, started=started))])
+            on_failure.pop_all()
+
+    def write(self, lines: Iterable[QueuePart]) -> None:
+        """Append lines."""
+        with self._reported():
+            self._lines += self._file.append(map(encode, lines))
+
+    def finish(self, gaps: Sequence[str] = ()) -> int:
+        """Write the last line, give the file its name durably, and return its size."""
+        with self._reported():
+            self._file.append([encode(End(file=self.name, lines=self._lines, gaps=gaps))])
+            os.fsync(self._file.fileno())
+            size = self._file.tell()
+            self._file.close()  # Windows renames no open file
+            try:
+                os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
+            except OSError:  # it exists by now, or this file system has no hard links
+                self._require_free()
+                self._partial.rename(self.path)
+            sync_folder(self.path.absolute().parent)
+            return size
+
+    def __exit__(self, *_error: object) -> None:
+        with suppress(OSError):  # a full disk, which has been reported
+            self._file.close()
+        self._partial.unlink(missing_ok=True)
+
+    def _require_free(self) -> None:
+        if os.path.lexists(self.path):
+            raise FileExistsError(errno.EEXIST, "it exists, and an export never overwrites a file")
+
+    def _reported(self) -> AbstractContextManager[None]:
+        return reported(self.path, "nothing was exported", self._advice)

@@ -1,0 +1,328 @@
+"""The lines of an export file, and how each is validated; docs/export.md#the-file."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from sturdis.model import formats
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.keys import RESERVED, STATES
+from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
+from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
+
+WHOLE_FORMAT = 2
+"""The format version of lines that a reader of version 1 would restore wrongly.
+
+They lack the field `release`, so Sturdis 109b777, which ignores versions, refuses them too.
+"""
+
+WHOLE = "export"
+"""The `reason` of the lines that `queues export` writes."""
+
+STAYS_IN_QUEUE = ("promote", "retry")
+"""Reasons for an export after which the jobs are still in their queue, and will run."""
+
+ORPHANED = "orphaned"
+"""The state of a job that no list or sorted set of its queue names."""
+
+FIX = "fix"
+"""The `kind` of a `FixLine`. A `KeptLine` with state `fix ACTION` lists unapplied fixes."""
+
+_DETAILS = {
+    "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,
+    "requeue": 0, "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
+}  # fmt: skip
+"""The repair actions that can be undone, with the minimum number of `details` for each."""
+
+LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
+SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
+
+LINE_LIMIT = 8 << 30
+"""Longest line in bytes. Redis accepts a command of 1 GiB, and JSON may need 6 bytes for each."""
+
+_SCORE = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
+
+Natural = Annotated[int, Meta(ge=0, lt=1 << 62)]
+
+
+Doubt = Literal["", "may_have_run", "removed", "reused", "vanished"]
+
+
+class Source(Struct, frozen=True):
+    """Where a file's jobs were read."""
+
+    server: str = ""
+    db: Natural | None = None
+    """The database of lines that name none; None if unknown."""
+
+
+class Header(Struct, kw_only=True):
+    """The first line of a full export, as `queues export` writes it."""
+
+    format: int = WHOLE_FORMAT
+    kind: str = "header"
+    file: str
+    """A random file id that all lines of the export share."""
+    reason: str = WHOLE
+    source: Source
+    started: str
+    """ISO 8601, in UTC."""
+
+
+class End(Struct, kw_only=True):
+    """The last line of a full export. If it is missing, the export was interrupted."""
+
+    format: int = WHOLE_FORMAT
+    kind: str = "end"
+    file: str
+    lines: Natural
+    """Lines between the header and this one."""
+    gaps: Sequence[str] = ()
+    """Messages about what the export does not cover."""
+
+
+class QueuePart(Struct, kw_only=True, omit_defaults=True, gc=False):
+    """The fields of every line about a queue."""
+
+    format: int | None = None
+    kind: str = "job"
+    prefix: str
+    queue: str
+    db: Natural | None = None
+    file: str = ""
+    source: Source | None = None
+    reason: str = ""
+
+
+class QueueLine(QueuePart, kw_only=True):
+    """The settings and counters of a queue."""
+
+    major: Natural
+    """The queue's BullMQ major version; 0 if unknown, 2 for Bull."""
+    settings: Mapping[str, str]
+    """The hash `meta`."""
+    is_paused: bool
+    last_id: Natural
+
+
+class SchedulerLine(QueuePart, kw_only=True):
+    """A scheduler or repeatable."""
+
+    id: str
+    next: str
+    """Its score in `repeat`: when its next job is due, Unix time in ms."""
+    fields: Mapping[str, str]
+
+
+class KeyLine(QueuePart, kw_only=True):
+    """A key of metrics or deduplication."""
+
+    key: str
+    """The key's name after `PREFIX:QUEUE:`."""
+    values: Sequence[str]
+    """The content: one string, a list's entries, or a hash's alternating fields and values."""
+    expires: Natural | None = None
+    """Unix time in ms."""
+
+
+class JobLine(QueuePart, kw_only=True):
+    """A job. The sequences hold the contents of its extra keys, flattened as Redis replies."""
+
+    state: str
+    id: str
+    fields: Mapping[str, str]
+    place: str
+    """Its score, or in a list the id of the job ahead of it."""
+    rank: Natural = 0
+    """In a list, its position from 1 on: a parent is written after the jobs behind it."""
+    release: Natural | None = None
+    major: Natural | None = None
+    """Replaces `release` in version 2."""
+    logs: Sequence[str] = ()
+    dependencies: Sequence[str] = ()
+    processed: Sequence[str] = ()
+    failed: Sequence[str] = ()
+    unsuccessful: Sequence[str] = ()
+    deduplication: Sequence[str] = ()
+    expiries: Sequence[str] = ()
+    """The suffixes of its keys that expire, each followed by a Unix time in ms."""
+    doubt: Doubt = ""
+    """In an accident's file, the reason to doubt that the job should be restored."""
+
+
+class KeptLine(QueuePart, kw_only=True):
+    """Jobs that were saved for undo, but that the command then did not change."""
+
+    state: str
+    kept: Sequence[str]
+
+
+class SavedKey(Struct, frozen=True, omit_defaults=True):
+    """A key that a fix deletes."""
+
+    suffix: str
+    type: Literal["hash", "list", "set", "stream", "string", "zset"]
+    values: Sequence[str]
+    """The content, as in `KeyLine`. A sorted set has alternating members and scores."""
+    expires: Natural | None = None
+    """Unix time in ms."""
+
+
+class FixLine(QueuePart, kw_only=True):
+    """A change by `queues repair`, with what undo.lua needs."""
+
+    action: str
+    id: str
+    """The id of the job, scheduler or deduplication key that was changed."""
+    stamp: str
+    at: Natural
+    """When the repair began, Unix time in ms."""
+    major: Natural = 0
+    details: Sequence[str] = ()
+    entries: Sequence[tuple[str, str]] = ()
+    """The state keys that held the id, each with its score, which is empty for a list."""
+    keys: Sequence[SavedKey] = ()
+
+
+Line = Header | End | QueueLine | SchedulerLine | KeyLine | JobLine | KeptLine | FixLine
+_L = TypeVar("_L")
+
+_KINDS: Mapping[str, type[Line]] = {
+    "header": Header,
+    "end": End,
+    "queue": QueueLine,
+    "scheduler": SchedulerLine,
+    "key": KeyLine,
+    "job": JobLine,
+    FIX: FixLine,
+}
+
+
+class _Version(Struct):
+    format: int = formats.FIRST
+    kind: object = "job"
+    kept: object = None
+
+
+class BadLineError(ValueError):
+    """A line cannot be restored; the text is the cause."""
+
+
+def encode(line: object) -> bytes:
+    """Return a line of JSON."""
+    try:
+        return msgspec.json.encode(line) + b"\n"
+    except UnicodeEncodeError:  # lone surrogates, which only the slower encoder escapes
+        return json.dumps(msgspec.to_builtins(line), separators=(",", ":")).encode() + b"\n"
+
+
+def decode(content: bytes, name: str) -> Line:
+    """Decode and validate one line. `name` identifies the file in errors.
+
+    Raises:
+        BadLineError: It is damaged.
+        FormatError: `format.newer`.
+    """
+    version = _decode(content, _Version)
+    formats.require_known(name, version.format, WHOLE_FORMAT)
+    if not isinstance(version.kind, str) or version.kind not in _KINDS:
+        raise BadLineError("its `kind` is unknown")
+    line: Line = _decode(content, _KINDS[version.kind] if version.kept is None else KeptLine)
+    if cause := _defect(line):
+        raise BadLineError(cause)
+    return line
+
+
+def _decode(content: bytes, kind: type[_L]) -> _L:
+    try:
+        try:
+            return msgspec.json.decode(content, type=kind)
+        except msgspec.ValidationError:
+            raise
+        except msgspec.DecodeError:  # perhaps lone surrogates, or a byte order mark
+            value = json.loads(content)
+            to_bytes(json.dumps(value, ensure_ascii=False))
+            return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise BadLineError(f"it is not a line of an export: {error}") from error
+    except RecursionError as error:
+        raise BadLineError("its JSON is nested too deeply") from error
+    except UnicodeError as error:
+        raise BadLineError("it is not valid UTF-8") from error
+    except ValueError as error:
+        raise BadLineError("it is not valid JSON") from error
+
+
+def _defect(line: Line) -> str:
+    """Return why a line cannot be written to a server; empty if it can."""
+    match line:
+        case JobLine():
+            return _job_defect(line) or _parts_defect(line)
+        case SchedulerLine() if not _SCORE.fullmatch(line.next):
+            return "`next` is not a number"
+        case KeyLine():
+            return _key_defect(line)
+        case FixLine():
+            return _fix_defect(line)
+    return ""
+
+
+def _fix_defect(fix: FixLine) -> str:
+    if fix.action not in _DETAILS or len(fix.details) < _DETAILS[fix.action]:
+        return "its `action` is unknown, or lacks `details`"
+    if fix.action in ("collect", "fail", "release") and not fix.entries:
+        return "it lacks `entries`"
+    for part, score in fix.entries:
+        is_scored = part in (*SCORED, "repeat") and _SCORE.fullmatch(score)
+        if not (is_scored or (part in ("wait", "paused", "active") and not score)):
+            return "an entry is not one of a state"
+    for key in fix.keys:
+        size = len(key.values)
+        fits = {"string": size == 1, "list": size, "set": size, "hash": size and size % 2 == 0}
+        fits["zset"] = fits["hash"] and all(map(_SCORE.fullmatch, key.values[1::2]))
+        if not fits.get(key.type) or to_bytes(key.suffix) in RESERVED:
+            return f"its key {key.suffix[:40]!r} cannot be written"
+    return ""
+
+
+def _job_defect(job: JobLine) -> str:
+    if job.state not in LISTED and job.state not in SCORED and job.state != ORPHANED:
+        return "its `state` is unknown"
+    if not job.id or to_bytes(job.id) in RESERVED:
+        return "its `id` cannot be that of a job"
+    if "timestamp" not in job.fields:
+        return "the job has no `timestamp`"
+    if job.state in SCORED and not _SCORE.fullmatch(job.place):
+        return "its `place` is not a number"
+    if job.format == WHOLE_FORMAT:
+        return "it lacks `major` or `reason`" if job.major is None or not job.reason else ""
+    return "it lacks `release`" if job.release is None else ""
+
+
+def _parts_defect(job: JobLine) -> str:
+    for name in (*layout.ENDED_CHILDREN, "deduplication", "expiries"):
+        if len(getattr(job, name)) % 2:
+            return f"`{name}` has a name without a value"
+    if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):
+        return "a time in `unsuccessful` is not a number"
+    if not all(re.fullmatch(r"[0-9]{1,14}", time) for time in job.expiries[1::2]):
+        return "a time in `expiries` is not a number"
+    if job.deduplication and not re.fullmatch(r"-1|[0-9]{1,14}", job.deduplication[1]):
+        return "the expiry in `deduplication` is not a number"
+    return ""
+
+
+def _key_defect(line: KeyLine) -> str:
+    kind = layout.classify(to_bytes(line.key))
+    if kind.role not in (Role.METRICS, Role.DEDUPLICATION):
+        return "its `key` is not one of metrics or deduplication"
+    size = len(line.values)
+    is_valid = (
+        size == 1 if kind.type == "string" else size and (kind.type == "list" or size % 2 == 0)
+    )
+    return "" if is_valid else f"its `values` are not those of a {kind.type}"

@@ -1,0 +1,346 @@
+"""Follows the events of many queues, and reports where some were missed. It only reads.
+
+A read takes two commands, in a Redis Cluster for each slot, and one to measure each busy stream.
+They are sent together, so that more queues take no more round trips.
+"""
+
+import re
+import selectors
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import events
+from sturdis.access.local import clock
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link, NoRoomError, RefusedError, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import TargetError
+from sturdis.model import slots
+from sturdis.model.bullmq.events import Event, just_before, parse, parse_published
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command, ErrorReply, Reply, array, count
+
+EVENTS_AT_ONCE = 10_000
+"""Most events of one read, of all queues together, unless there are hundreds of busy queues."""
+
+MIN_EVENTS_OF_QUEUE = 50
+
+MESSAGE_BYTES = 768 << 10
+"""The allowance for unread messages of Bull. They hold return values and errors."""
+
+Gap = events.Break | Literal["unsubscribed"]
+
+
+class Batch(Struct, frozen=True):
+    """The next events of a queue."""
+
+    queue: Queue
+    events: Sequence[Event]
+    gap: Gap = ""
+    """Why events before these may be missing; empty if none are."""
+    cursor: str = ""
+    """The event id after which the next read continues."""
+    has_more: bool = False
+    """Whether the next read is likely to return more at once."""
+
+
+class Follower(AbstractContextManager["Follower"]):
+    """Keeps a cursor in the events of each queue, across reconnections.
+
+    For Bull it holds a subscription on each master, which the server ends if nobody reads it for
+    long. Its methods raise `TargetError` if the server does not answer, and `RefusedError`. A read
+    that fails moves no position in a stream.
+
+    Args:
+        by_slot: Whether it is given single nodes of a Redis Cluster as its masters.
+    """
+
+    def __init__(self, *, by_slot: bool = False) -> None:
+        self._by_slot = by_slot
+        self.cursors: dict[Queue, str] = {}
+        """The id of the last event read from each stream; empty if the stream had none."""
+        self._unverified: set[Queue] = set()
+        self.emptied: set[Queue] = set()
+        """The streams that were trimmed to nothing. Only `verify` shows their later events."""
+        self._published: dict[Queue, str | None] = {}
+        """The Bull queues, each with the address of its Pub/Sub connection, or None."""
+        self.refused: dict[Queue, str] = {}
+        """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
+        self.unread: dict[Queue, str] = {}
+        """Why the last read left out a queue: for lack of memory or of permissions."""
+        self._interrupted: set[Queue] = set()
+        self._subscriptions: dict[str, Subscription] = {}
+
+    def __exit__(self, *_error: object) -> None:
+        for address in [*self._subscriptions]:
+            self._unsubscribe(address)
+
+    @property
+    def queues(self) -> set[Queue]:
+        """All followed queues, of BullMQ and of Bull."""
+        return {*self.cursors, *self._published}
+
+    def follow(self, queue: Queue, cursor: str = "") -> None:
+        """Follow a BullMQ queue after the event `cursor`, or from its first event."""
+        self._published.pop(queue, None)
+        self.cursors[queue] = cursor
+        self._unverified.add(queue)
+
+    def subscribe(self, queue: Queue) -> None:
+        """Follow a queue of Bull from the next read on."""
+        self.cursors.pop(queue, None)
+        self._published.setdefault(queue, None)
+
+    def forget(self, queue: Queue) -> None:
+        """Stop following a queue."""
+        self.cursors.pop(queue, None)
+        self._published.pop(queue, None)
+        self.emptied.discard(queue)
+
+    def verify(self, names: Collection[Queue] | None = None) -> None:
+        """Have the next read look for gaps in these streams, or in all, even without new events.
+
+        Otherwise a stream that was deleted is noticed only with its next event.
+        """
+        self._unverified.update(self.cursors if names is None else names)
+
+    def has_messages(self) -> bool:
+        """Return whether Bull has published since the last read. That takes no command."""
+        with selectors.DefaultSelector() as selector:
+            for link in self.subscriptions:
+                selector.register(link, selectors.EVENT_READ)
+            return bool(self.subscriptions and selector.select(0))
+
+    @property
+    def subscriptions(self) -> list[Link]:
+        """The connections on which Bull's messages arrive."""
+        return [subscription.link for subscription in self._subscriptions.values()]
+
+    def read(self, masters: Masters) -> list[Batch]:
+        """Return the new events and gaps of each queue that has any, without waiting."""
+        batches, self.unread = [], {}
+        self._by_slot |= masters.is_cluster
+        for link, db, cursors in masters.by_location(self.cursors):
+            with keyspace.selected(link, db):
+                batches += self._read_streams(link, [*cursors])
+        self._renew_subscriptions(masters)
+        published = self._read_published()
+        for batch in batches:
+            self.cursors[batch.queue] = batch.cursor
+        self._unverified = {*self.unread}
+        return [*batches, *published]
+
+    def groups(self, names: Iterable[Queue]) -> list[list[Queue]]:
+        """Split the queues of one database into those that one XREAD can name."""
+        by_slot: dict[int, list[Queue]] = defaultdict(list)
+        for queue in names:
+            by_slot[slots.slot_of(queue.key("events")) if self._by_slot else 0].append(queue)
+        return [*by_slot.values()]
+
+    def _read_streams(self, link: Link, names: list[Queue]) -> list[Batch]:
+        wanted = names
+        if budget.room(link).fits_any_item:
+            with_news = self._xread(link, self.groups(names), self.cursors, 1)
+            wanted = [queue for queue in names if queue in with_news or queue in self._unverified]
+        if not wanted:
+            return []
+        # The last event is read again: only if it is still there has nothing been trimmed since.
+        starts = {queue: just_before(self.cursors[queue]) for queue in wanted}
+        limit = max(MIN_EVENTS_OF_QUEUE, min(events.PAGE, EVENTS_AT_ONCE // len(wanted)))
+        replies = self._xread(link, self.groups(wanted), starts, limit)
+        batches = []
+        for queue in wanted:
+            if queue in self.unread:
+                continue
+            try:
+                if replies.get(queue) is budget.NO_ROOM:
+                    batch = self._read_in_pages(link, queue, limit)
+                else:
+                    entries = parse(replies.get(queue))
+                    batch = self._batch(link, queue, entries)
+                    batch = replace(batch, has_more=len(entries) == limit)
+            except NoRoomError as error:
+                self.unread[queue] = str(error)
+                continue
+            if batch.events or batch.gap:
+                batches.append(batch)
+        return batches
+
+    def _xread(
+        self, link: Link, groups: list[list[Queue]], cursors: dict[Queue, str], limit: int
+    ) -> dict[Queue, Reply]:
+        """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
+        commands = [xread(group, cursors, "COUNT", limit) for group in groups]
+        if limit == 1:  # measuring these would take a command for each idle queue
+            replies: Sequence[Reply] = budget.send(link, commands)
+        else:
+            replies = budget.call_all(link, commands, is_divisible=True)
+        entries: dict[Queue, Reply] = {}
+        one_by_one: list[list[Queue]] = []
+        for group, reply in zip(groups, replies, strict=True):
+            if not isinstance(reply, ErrorReply):
+                names = {queue.key(b"events"): queue for queue in group}
+                for stream in array(reply):
+                    match stream:
+                        case (bytes(key), stream_entries):
+                            entries[names[key]] = stream_entries
+            elif len(group) > 1:
+                # A proxy may hide a cluster. Or one key is too large, or is not a stream.
+                self._by_slot |= "CROSSSLOT" in reply.text
+                one_by_one += ([queue] for queue in group)
+            elif reply is budget.NO_ROOM:
+                entries[group[0]] = reply
+            elif "permissions to access" in reply.text:  # of this key, not of the command
+                self.unread[group[0]] = f"XREAD is refused: {reply.text}"
+            elif not reply.text.startswith("WRONGTYPE"):
+                raise RefusedError(f"XREAD is refused: {reply.text}")
+        return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
+
+    def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
+        remaining = events.read_range(link, queue, "XRANGE", self.cursors[queue] or "-", "+")
+        entries = events.take(remaining, limit)
+        has_more = next(remaining, None) is not None
+        batch = replace(self._batch(link, queue, entries), has_more=has_more)
+        # Unlike one XREAD, pages can miss events that are trimmed or deleted between them.
+        if batch.events and not (batch.gap or events.holds(link, queue, entries[0].id)):
+            gap = events.extent(link, queue).break_after(entries[0].id)
+            return replace(batch, gap=gap)
+        return batch
+
+    def _batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
+        cursor = self.cursors[queue]
+        self.emptied.discard(queue)
+        if entries and entries[0].id == cursor:
+            return Batch(queue, entries[1:], cursor=entries[-1].id)
+        extent = events.extent(link, queue)
+        gap = extent.break_after(cursor)
+        if extent.last and not (entries or extent.first):  # it was trimmed to nothing
+            self.emptied.add(queue)
+            return Batch(queue, (), "" if extent.last == cursor else gap, extent.last)
+        if not (entries or cursor):
+            return Batch(queue, ())
+        if entries:
+            is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(link, queue, extent))
+            return Batch(queue, entries, "" if is_whole else gap, entries[-1].id)
+        if gap != "rollback":
+            return Batch(queue, (), gap)
+        return Batch(queue, (), gap, events.last_id(link, queue, cursor))
+
+    def _renew_subscriptions(self, masters: Masters) -> None:
+        for queue, address in self._published.items():
+            if queue in self.refused:
+                continue
+            if not may_subscribe(link := masters.link_of(queue)):
+                self.unread[queue] = str(NoRoomError(("PSUBSCRIBE", queue.key("*"))))
+                self._unsubscribe(str(link.address))
+            elif address != str(link.address):
+                self._subscribe(queue, link)
+
+    def _read_published(self) -> list[Batch]:
+        received: dict[Queue, list[Event]] = defaultdict(list)
+        for address, subscription in [*self._subscriptions.items()]:
+            try:
+                for queue, event in subscription.receive():
+                    received[queue].append(event)
+            except TargetError:
+                self._unsubscribe(address)
+        batches = []
+        for queue, is_subscribed in self._published.items():
+            # The gap is reported once it is over, so that an export after it covers all of it.
+            if is_subscribed and queue in self._interrupted:
+                self._interrupted.discard(queue)
+                batches.append(Batch(queue, received[queue], "unsubscribed"))
+            elif received[queue]:
+                batches.append(Batch(queue, received[queue]))
+        return batches
+
+    def _subscribe(self, queue: Queue, link: Link) -> None:
+        address = str(link.address)
+        if self._published[queue] is not None:  # its master has changed
+            self._interrupted.add(queue)
+        try:
+            if address not in self._subscriptions:
+                self._subscriptions[address] = Subscription(Link(link.address))
+            self._subscriptions[address].add(queue)
+        except TargetError:
+            self._unsubscribe(address)
+            raise
+        except RefusedError as error:
+            self.refused[queue] = str(error)
+            return
+        self._published[queue] = address
+
+    def _unsubscribe(self, address: str) -> None:
+        if subscription := self._subscriptions.pop(address, None):
+            subscription.link.close()
+        for queue in self._published:
+            if self._published[queue] == address:
+                self._published[queue] = None
+                self._interrupted.add(queue)
+
+
+def _is_too_short_to_trim(link: Link, queue: Queue, extent: events.Extent) -> bool:
+    """Return whether a stream is below its limit, where the server does not count its entries."""
+    if extent.added is not None:
+        return False
+    reads = [("XLEN", queue.key("events")), ("HGET", queue.key("meta"), "opts.maxLenEvents")]
+    length, limit = map(count, ask(link, reads))
+    return length < limit
+
+
+def xread(names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | int) -> Command:
+    """Return the command that reads the events of some queues after their cursors."""
+    streams = [queue.key(b"events") for queue in names]
+    return ("XREAD", *options, "STREAMS", *streams, *(cursors[queue] or "0-0" for queue in names))
+
+
+def may_subscribe(link: Link) -> bool:
+    """Return whether the server has room for Bull's messages, which cannot be measured first."""
+    return budget.room(link).item >= MESSAGE_BYTES
+
+
+class Subscription:
+    """A connection that listens to the channels of some queues of Bull."""
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self._queues: dict[bytes, list[Queue]] = defaultdict(list)
+        """The queues by channel pattern. Same-named queues in several databases share one."""
+        self._early: list[Reply] = []
+        self._last_id = (0, 0)
+
+    def add(self, queue: Queue) -> None:
+        """Listen to a queue too; raise `RefusedError` if the user may not."""
+        pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", queue.key(b"")) + b"*"
+        if queue in self._queues[pattern]:
+            return
+        self.link.send(("PSUBSCRIBE", pattern))
+        while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
+            self._early.append(reply)
+        if isinstance(reply, ErrorReply):
+            raise RefusedError(f"PSUBSCRIBE is refused: {reply.text}")
+        self._queues[pattern].append(queue)
+
+    def receive(self) -> Iterator[tuple[Queue, Event]]:
+        """Yield the events published so far, each with its queue."""
+        messages, self._early = self._early, []
+        self.link.send(("PING",))  # its reply follows all earlier messages
+        while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
+            messages.append(reply)
+        for message in messages:
+            match message:
+                case (_, bytes(pattern), bytes(channel), bytes(content)):
+                    for queue in self._queues[pattern]:
+                        suffix = channel.removeprefix(queue.key(b""))
+                        if event := parse_published(self._next_id(), suffix, content):
+                            yield queue, event
+
+    def _next_id(self) -> str:
+        time_ms, number = self._last_id
+        self._last_id = max((clock.now_ms(), 0), (time_ms, number + 1))
+        return "-".join(map(str, self._last_id))

@@ -1,0 +1,104 @@
+"""A glance: a cheap re-read of known queues, with about five commands for each.
+
+Most keys of a queue do not exist most of the time, and one EXISTS shows that for all of them.
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+
+from sturdis.access.bullmq import queues
+from sturdis.access.redis.client import Link, ask_each
+from sturdis.model.bullmq import queues as bullmq
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.replies import Command, Reply
+
+AT_ONCE = 100
+"""Queues whose commands and replies are in memory together."""
+
+KEPT_IN_USE = 5
+"""For how many glances a key that has vanished is still read directly; `wait` comes and goes."""
+
+_REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
+    "GET": None, "HMGET": None, "LRANGE": (), "ZRANGE": (), "LLEN": 0, "XLEN": 0, "ZCARD": 0,
+    "ZCOUNT": 0,
+}  # fmt: skip
+
+
+class Glances:
+    """Reads queue snapshots cheaply, by remembering which of their keys recently existed."""
+
+    def __init__(self) -> None:
+        self._in_use: dict[Queue, dict[object, int]] = {}
+
+    def look(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
+        """Return a snapshot of each queue, as `queues.look` does. `names` must be known queues.
+
+        Raises:
+            RefusedError: The user may not read them.
+        """
+        batches = (names[start : start + AT_ONCE] for start in range(0, len(names), AT_ONCE))
+        return [snapshot for batch in batches for snapshot in self._look(link, batch, late_ms)]
+
+    def _look(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
+        due_ms = time.time_ns() // 1_000_000 - late_ms
+        questions = {name: bullmq.questions(name, due_ms) for name in names}
+        answers = self._ask(link, questions)
+        snapshots, doubtful = [], []
+        for name, commands in questions.items():
+            replies = [
+                answers[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
+                for command in commands
+            ]
+            snapshot = bullmq.snapshot(name, replies)
+            is_queue = (
+                snapshot.has_settings or snapshot.is_idle_bull or any(snapshot.counts.values())
+            )
+            if is_queue and not snapshot.pause_note:
+                snapshots.append(snapshot)
+            else:
+                doubtful.append(name)
+            self._remember(name, answers[name])
+        return queues.with_added_ms(link, snapshots) + queues.look(link, doubtful, late_ms=late_ms)
+
+    def keep_only(self, names: set[Queue]) -> None:
+        """Drop the cached state of every queue that is not in `names`."""
+        self._in_use = {name: keys for name, keys in self._in_use.items() if name in names}
+
+    def _ask(
+        self, link: Link, questions: Mapping[Queue, Sequence[Command]]
+    ) -> dict[Queue, dict[Command, Reply]]:
+        """Run each queue's read commands, and return the replies by queue and command.
+
+        Commands for keys that were recently absent are skipped, unless one EXISTS finds any of
+        those keys.
+        """
+        direct, skipped = {}, {}
+        for name, commands in questions.items():
+            in_use = self._in_use.get(name)
+            direct[name] = [
+                command for command in commands if in_use is None or command[1] in in_use
+            ]
+            skipped[name] = [command for command in commands if command not in direct[name]]
+        probes = {name: [_exists(unused)] if unused else [] for name, unused in skipped.items()}
+        replies = ask_each(link, ([*direct[name], *probes[name]] for name in questions))
+        answers, with_new_keys = {}, []
+        for name, own_replies in zip(questions, replies, strict=True):
+            answers[name] = dict(zip(direct[name], own_replies, strict=False))
+            if probes[name] and own_replies[-1] != 0:
+                with_new_keys.append(name)
+        skipped_replies = ask_each(link, (skipped[name] for name in with_new_keys))
+        for name, own_replies in zip(with_new_keys, skipped_replies, strict=True):
+            answers[name].update(zip(skipped[name], own_replies, strict=True))
+        return answers
+
+    def _remember(self, name: Queue, answers: Mapping[Command, Reply]) -> None:
+        before = self._in_use.get(name, {})
+        in_use = {key: remaining - 1 for key, remaining in before.items() if remaining > 1}
+        for command, reply in answers.items():
+            if any(reply) if isinstance(reply, tuple) else reply:
+                in_use[command[1]] = KEPT_IN_USE
+        self._in_use[name] = in_use
+
+
+def _exists(commands: Sequence[Command]) -> Command:
+    return ("EXISTS", *dict.fromkeys(command[1] for command in commands))

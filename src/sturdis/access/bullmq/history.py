@@ -1,0 +1,56 @@
+"""Reads `sturdis:removed`, a queue's record of removed and restored jobs."""
+
+from sturdis.access.bullmq import reader
+from sturdis.access.redis.client import Link, ask
+from sturdis.model import formats
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+
+KEY = "sturdis:removed"
+"""Suffix of the hash that `queue.lua` writes; its field `format` has the version."""
+
+REMEMBERED_SECONDS = 30 * 86_400
+"""As in `queue.lua`."""
+
+
+def require_readable(link: Link, queue: Queue) -> None:
+    """Refuse a record of a newer format, before a script reads or writes it.
+
+    Args:
+        link: The connection, with the queue's database selected.
+        queue: The queue.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    match link.call("HMGET", queue.key(KEY), "format"):  # the script reports a refusal
+        case (bytes(version),) if version.isdigit():
+            formats.require_known(f"the record of removed jobs {queue}:{KEY}", int(version))
+
+
+def marks_of_file(link: Link, queue: Queue, file: str) -> dict[bytes, bytes]:
+    """Return the fields that a restore of one file has written. The queue's database is selected.
+
+    An obliterate leaves the record, so the marks of other files may be from before a loss.
+
+    Raises:
+        RefusedError: The user may not read it.
+    """
+    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(KEY))])
+    words, suffix = [*map(to_bytes, content)], b"@" + to_bytes(file)
+    fields = zip(words[::2], words[1::2], strict=True)
+    return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
+
+
+def note_file(link: Link, queue: Queue, file: str) -> None:
+    """Record that a file of a backup was restored, since finished jobs get no mark of their own.
+
+    If the server refuses, that only means that `restore` offers the file again.
+    """
+    key = queue.key(KEY)
+    link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, REMEMBERED_SECONDS)])
+
+
+def has_file(link: Link, queue: Queue, file: str) -> bool:
+    """Return whether `note_file` has recorded a file; errors as for `marks_of_file`."""
+    return ask(link, [("HEXISTS", queue.key(KEY), f"from@{file}")]) == [1]

@@ -1,0 +1,182 @@
+"""Caches a target's queues between searches, so that a repeated search has a fixed cost.
+
+Only the first search scans all keys. Later ones are mostly glances, which re-read the known queues
+and scan one slice of the keys; docs/decisions/monitoring.md#rounds.
+
+A round is one periodic check of the server. A survey is a round that also samples keys and reads
+every queue in full.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from sturdis.access.bullmq import queues
+from sturdis.access.bullmq.glance import Glances
+from sturdis.access.bullmq.queues import FoundNames, FoundQueues
+from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, info
+from sturdis.access.redis.keyspace import selected
+from sturdis.model.bullmq import queues as bullmq
+from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.facts import KeySample, Neighbour, NotVisible, Unseen
+from sturdis.model.replies import strings
+
+SAMPLE = 200
+"""Keys of a database that a repeated search samples."""
+
+SLICE = 10_000
+"""Keys of a database that a repeated search walks over; the next one continues after them."""
+
+GLANCE_STEP = 5_000
+"""COUNT of each SCAN in a glance. As the only search of its round, a glance scans two slices."""
+
+RETRY_GLANCES = 10
+"""Number of glances after which a name that turned out not to be a queue is checked again."""
+
+
+@dataclass
+class _Database:
+    queues: set[Queue] = field(default_factory=set)
+    cursor: bytes = b"0"
+    is_searched: bool = False
+    """Whether SCAN has completed at least one full pass over the database."""
+    rejected: set[Queue] = field(default_factory=set)
+
+
+class KnownOnNode:
+    """The queues that earlier searches found on one master, and what the last survey measured."""
+
+    def __init__(self, *, is_node: bool = False) -> None:
+        self._databases: dict[int | None, _Database] = {}
+        self._is_node, self._glances, self._glanced = is_node, Glances(), 0
+        self.is_complete = False
+        """Whether the last survey has found and read all queues, so that a glance is enough."""
+        self.latest: tuple[FoundQueues, ...] | None = None
+        """The cached result of this round's glance; None if it has not run yet."""
+        self.settings: tuple[str, ...] = ()
+        """Names of the settings that the server has returned from CONFIG GET."""
+        self.takes_many_settings = True
+        self.neighbours: dict[tuple[int, str], tuple[Neighbour, ...] | NotVisible] = {}
+        """Cached neighbouring servers, by the server's pid and a configuration file."""
+        self.key_sample: KeySample | Unseen | None = None
+        self.event_bytes: Mapping[Queue, float] = {}
+        """The mean size of an event in each queue, in bytes."""
+        self.shares: Sequence[MemoryShare] | Unseen = ()
+
+    def glance(
+        self, link: Link, sizes: Mapping[int | None, int], late_ms: int
+    ) -> tuple[FoundQueues, ...]:
+        """Re-read the known queues and scan a slice for new ones. `sizes` has each database's keys.
+
+        Raises:
+            RefusedError: The user may not list or read the keys.
+        """
+        self._glanced += 1
+        # In a Redis Cluster a worker may be connected to a node that does not have its queue.
+        asks_workers = max(sizes.values()) > 2 * SLICE and not self._is_node
+        workers = queues.workers(link) if asks_workers else []
+        databases = []
+        for db, size in sizes.items():
+            known = self._databases.setdefault(db, _Database())
+            if self._glanced % RETRY_GLANCES == 0:
+                known.rejected.clear()
+            number = link.db if db is None else db
+            served = (
+                bullmq.of_connection(worker.name, db) for worker in workers if worker.db == number
+            )
+            with selected(link, db):
+                named = _next_slice(link, db, known, GLANCE_STEP, 2 * SLICE).union(*served)
+                new = named - known.queues - known.rejected
+                snapshots = self._glances.look(link, [*known.queues], late_ms)
+                snapshots += queues.look(link, [*new], late_ms=late_ms)
+            known.queues = {snapshot.queue for snapshot in snapshots}
+            known.rejected |= new - known.queues
+            snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
+            searched = size if known.is_searched else min(size, 2 * SLICE)
+            databases.append(FoundQueues(db, tuple(snapshots), (), size, searched))
+        self._glances.keep_only(
+            set().union(*(database.queues for database in self._databases.values()))
+        )
+        return tuple(databases)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this master has never been searched for queues."""
+        return not self._databases
+
+    def extend(self, link: Link, db: int | None, found: FoundNames) -> FoundNames:
+        """Add the cached queues, and those in the next SCAN slice, to a partial search result.
+
+        Raises:
+            RefusedError: The user may not list the keys.
+        """
+        known = self._databases.setdefault(db, _Database())
+        if found.searched >= found.total:
+            known.is_searched = True
+            return found
+        with selected(link, db):
+            more = known.queues | _next_slice(link, db, known)
+        return found._replace(
+            names=tuple(
+                sorted(more.union(found.names), key=lambda queue: (queue.prefix, queue.name))
+            ),
+            searched=found.total if known.is_searched else found.searched,
+            guessed=found.guessed - more,
+        )
+
+    def remember(self, databases: Iterable[FoundQueues]) -> None:
+        """Keep the names that proved to be queues, and forget the others."""
+        for database in databases:
+            known = self._databases.setdefault(database.db, _Database())
+            known.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
+
+
+def _next_slice(
+    link: Link, db: int | None, known: _Database, step: int = KEYS_A_STEP, keys_walked: int = SLICE
+) -> set[Queue]:
+    names: set[Queue] = set()
+    for _step in range(keys_walked // step):
+        (reply,) = ask(link, [("SCAN", known.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)])
+        match reply:
+            case (bytes() as cursor, keys):
+                names.update(filter(None, (bullmq.named_by(key, db) for key in strings(keys))))
+                known.cursor = cursor
+                if cursor == b"0":
+                    known.is_searched = True
+                    break
+    return names
+
+
+class KnownQueues:
+    """The queues that earlier searches found on each master of a target.
+
+    Args:
+        late_ms: As for `queues.look`; all searches of a round share one glance.
+    """
+
+    def __init__(self, late_ms: int = 0) -> None:
+        self.late_ms = late_ms
+        self._nodes: dict[str, KnownOnNode] = {}
+        self._by_address: dict[str, KnownOnNode] = {}
+        self.is_survey = True
+        """Whether the searches of this round sample keys and read each queue anew."""
+
+    def begin_round(self, *, is_survey: bool) -> None:
+        """Drop the last round's cached snapshots; before a survey, also the cached settings."""
+        self.is_survey = is_survey
+        if is_survey:
+            self._by_address.clear()
+        for node in self._nodes.values():
+            node.latest = None
+            if is_survey:
+                node.settings, node.takes_many_settings = (), True
+                node.neighbours.clear()
+
+    def on(self, link: Link) -> KnownOnNode:
+        """Return the cache for one master. Outside a cluster, it survives a change of address."""
+        address = str(link.address)
+        if address not in self._by_address:
+            fields = info(link, "cluster")
+            is_node = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+            node = self._nodes.setdefault(address if is_node else "", KnownOnNode(is_node=is_node))
+            self._by_address[address] = node
+        return self._by_address[address]

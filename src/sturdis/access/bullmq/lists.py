@@ -1,0 +1,242 @@
+"""Reads the ids in a state of a queue in pages, while producers and workers change it."""
+
+from collections import deque
+from collections.abc import Container, Iterator, Mapping, Sequence
+from itertools import islice, pairwise
+from typing import NamedTuple
+
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link, ask
+from sturdis.errors import TargetError
+from sturdis.model.bullmq.keys import STATES, is_marker
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Reply, mapping, strings
+
+BY_NAME = {state.name: state for state in STATES}
+"""Job states by their user-facing names."""
+
+PAGE = 2_000
+OVERLAP = 100
+"""Entries that are read again, to find the end of the previous page after the list has shifted."""
+
+WATCHED = 200
+"""The page size of a `ListWatch`, not counting the overlap with the previous page."""
+
+MOST_SEARCHES = 10
+"""How often a walk may search from the head for its lost position before it gives up."""
+
+MOST_WALKS = 5
+"""How many walks `places` tries before it gives up."""
+
+WINDOW = 4_000
+"""Most entries that a `ListCursor` reads at once."""
+
+SMALLEST_WINDOW = 500
+"""The fewest entries that a `ListCursor` reads at once, when nearly all are wanted."""
+
+WINDOW_OVERLAP = 32
+"""Entries that are read again, to see that none was skipped."""
+
+
+def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mapping[bytes, bytes]]:
+    """Yield pages that map a state's job ids to their places. An id may appear twice.
+
+    A place is a score, or in a list the id of the job ahead.
+
+    Raises:
+        RefusedError: The user may not read the state.
+        TargetError: `target.refused`: a list changes too fast to be read to its end.
+    """
+    spec = BY_NAME[state]
+    key = queue.key(spec.part)
+    if spec.count == "ZCARD":
+        cursor = b"0"
+        while True:
+            (step,) = ask(link, [("ZSCAN", key, cursor, "COUNT", budget.page(link, at_once))])
+            cursor, entries = step if isinstance(step, tuple) else (b"0", ())
+            yield scores(entries)
+            if cursor == b"0":
+                return
+    for _walk in range(MOST_WALKS):
+        walk = ListWalk(link, key)
+        pairs = pairwise(_ids(link, queue, walk))
+        while page := dict(islice(pairs, at_once)):
+            yield page
+        if walk.is_complete:
+            return
+    raise TargetError(
+        "target.refused",
+        f"the {state} jobs of {queue} cannot be read to the end",
+        why=f"their list changed too fast in each of {MOST_WALKS} attempts",
+        do="run the command again when fewer jobs are added and removed",
+    )
+
+
+def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
+    """Drop BullMQ's marker entries from a list. A look-alike with a job hash is kept.
+
+    Raises:
+        RefusedError: The user may not read the jobs.
+    """
+    doubtful = [entry for entry in entries if is_marker(entry)]
+    if not doubtful:
+        return list(entries)
+    replies = ask(link, [("EXISTS", queue.key(entry)) for entry in doubtful])
+    markers = {entry for entry, exists in zip(doubtful, replies, strict=True) if exists != 1}
+    return [entry for entry in entries if entry not in markers]
+
+
+def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
+    """Yield a list's job ids, then an empty id as the place of the job at the tail."""
+    for page in walk:
+        yield from without_markers(link, queue, page)
+    if walk.is_complete:
+        yield b""
+
+
+def scores(reply: Reply) -> dict[bytes, bytes]:
+    """Parse a WITHSCORES reply into a map from job id to score."""
+    return mapping(reply)
+
+
+def finished_on(score: bytes) -> bytes:
+    """Format a score in `failed` as `finishedOn`, which a child restored as failed lacks."""
+    return b"%.0f" % float(score)
+
+
+class _Page(NamedTuple):
+    start: int
+    entries: Sequence[bytes]
+    known: int
+    """The number of leading entries that the previous page already covered."""
+
+
+class ListWalk:
+    """Yields pages from the head (the newest job) to the tail, without skipping or repeating.
+
+    Indexes shift with every push and removal, so each page continues after an id of the last one.
+    """
+
+    def __init__(self, link: Link, key: str, page: int = PAGE) -> None:
+        self._link, self._key, self._page = link, key, budget.page(link, page)
+        self.is_complete = False
+        """Whether the walk reached the tail. It does not if the list is renamed or emptied."""
+
+    def __iter__(self) -> Iterator[Sequence[bytes]]:
+        size, start, searches = self._page + OVERLAP, 0, 0
+        previous: set[bytes] = set()
+        while True:
+            # Try where the previous page should end, then one page earlier, in case jobs were
+            # removed.
+            page = self._find(previous, start) or self._find(previous, start - self._page)
+            if not page and searches < MOST_SEARCHES:
+                page, searches = self._search(previous), searches + 1
+            if not page:
+                return
+            start, entries, known = page
+            self.is_complete = len(entries) < size
+            yield entries[known:]
+            if self.is_complete:
+                return
+            if known < len(entries):  # else the end of the previous page is still to come
+                previous = set(entries)
+            start += self._page
+
+    def _find(self, previous: set[bytes], start: int) -> _Page | None:
+        """Read the page at index `start`; None if it does not overlap the `previous` page."""
+        page = self._read(previous, start)
+        return page if page.known or not previous else None
+
+    def _search(self, previous: set[bytes]) -> _Page | None:
+        """Return the first page from the head in which the walk can continue."""
+        page = self._read(previous, 0)
+        while not page.known and len(page.entries) == self._page + OVERLAP:
+            page = self._read(previous, page.start + self._page)
+        return page if page.known else None
+
+    def _read(self, previous: set[bytes], start: int) -> _Page:
+        (reply,) = ask(self._link, [("LRANGE", self._key, start, start + self._page + OVERLAP - 1)])
+        entries = strings(reply)
+        ends = (end for end in range(len(entries), 0, -1) if entries[end - 1] in previous)
+        return _Page(start, entries, next(ends, 0) if previous else 0)
+
+
+class ListCursor:
+    """A position in a list, counted from the tail, where workers take the next job.
+
+    Each job that a worker takes shifts all others towards the tail, so reading from the saved index
+    could skip entries. A window (one LRANGE) is only used if it begins with an entry seen before.
+    """
+
+    def __init__(self, link: Link, key: str) -> None:
+        self._link, self._key = link, key
+        self._start = 0
+        self._window: list[bytes] = []
+        self._size = WINDOW
+        self._offset = 0
+        self._passed: deque[bytes] = deque(maxlen=4 * WINDOW)
+        self.is_at_end = False
+
+    def read(self, wanted: Container[bytes], most: int) -> dict[bytes, int]:
+        """Return up to `most` of the next wanted entries with their offsets, without moving on.
+
+        Raises:
+            RefusedError: The user may not read the list.
+        """
+        overlap = WINDOW_OVERLAP
+        while True:
+            start = max(0, self._offset - overlap)
+            size = min(WINDOW, self._size + overlap)
+            (reply,) = ask(self._link, [("LRANGE", self._key, -start - size, -start - 1)])
+            window = [*reversed(strings(reply))]
+            if not start or (window and window[0] in reversed(self._passed)):
+                break
+            self._offset, overlap = start, min(2 * overlap, WINDOW // 2)
+        matches = [*islice((index for index, entry in enumerate(window) if entry in wanted), most)]
+        self.is_at_end = len(window) < size and len(matches) < most
+        self._start = start
+        self._window = window[: matches[-1] + 1] if len(matches) == most else window
+        self._size = max(SMALLEST_WINDOW, len(self._window) * 5 // 4)
+        return {window[index]: start + index for index in matches}
+
+    def advance(self, removed: Container[bytes]) -> None:
+        """Move past the window that was read last, of which some entries were removed."""
+        remaining = [entry for entry in self._window if entry not in removed]
+        self._passed.extend(remaining)
+        self._offset = self._start + len(remaining)
+
+
+class ListWatch:
+    """Tracks which wanted ids appear in some lists, without rereading the lists in full.
+
+    Jobs enter a list only at its ends, so each end is read up to an entry that it had before.
+    """
+
+    def __init__(self, link: Link, keys: Sequence[str], wanted: Container[object]) -> None:
+        self._link, self._wanted = link, wanted
+        self._ends: dict[tuple[str, bool], set[bytes]] = {
+            (key, is_head): set() for key in keys for is_head in (True, False)
+        }
+        self._seen: set[bytes] = set()
+
+    def seen(self) -> set[bytes]:
+        """Read what is new in the lists, and return the wanted ids that were ever seen."""
+        for (key, is_head), before in [*self._ends.items()]:
+            for number, page in enumerate(self._pages(key, is_head=is_head)):
+                if not number:
+                    self._ends[key, is_head] = set(page)
+                self._seen.update(job for job in page if job not in before and job in self._wanted)
+                if page and page[-1] in before:
+                    break
+        return self._seen
+
+    def _pages(self, key: str, *, is_head: bool) -> Iterator[Sequence[bytes]]:
+        """Yield overlapping pages from one end inwards."""
+        size, start = WATCHED + OVERLAP, 0
+        while True:
+            span = (start, start + size - 1) if is_head else (-start - size, -start - 1)
+            entries = strings(ask(self._link, [("LRANGE", key, *span)])[0])
+            yield entries if is_head else entries[::-1]
+            if len(entries) < size:
+                return
+            start += WATCHED

@@ -1,0 +1,322 @@
+"""Reads BullMQ's queues on one server. A snapshot of a queue takes about 20 short commands."""
+
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from types import MappingProxyType
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import events
+from sturdis.access.redis.client import (
+    KEYS_A_STEP,
+    Connection,
+    Link,
+    RefusedError,
+    ask,
+    ask_each,
+    steps,
+)
+from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.access.redis.keyspace import databases, selected
+from sturdis.model.bullmq import queues
+from sturdis.model.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
+from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
+from sturdis.model.replies import CLIENT_NAME, Command, Reply, count, number, parts, strings, text
+
+LOOKED_AT = 500
+"""Number of queues that are read in one batch, between checks of the time limit."""
+
+MOST_TRIED = 1_000
+"""Maximum number of known job hashes read to decide whether a name is a queue."""
+
+
+class FoundNames(NamedTuple):
+    """The possible queues of a database, and a sample of its keys."""
+
+    names: tuple[Queue, ...]
+    """In the order of prefix and name."""
+    sample: tuple[bytes, ...]
+    total: int
+    """Keys in the database."""
+    searched: int
+    """Number of keys searched before the time limit."""
+    guessed: frozenset[Queue] = frozenset()
+    """Names that only a sampled key suggests; most are another program's."""
+
+
+class FoundQueues(Struct, frozen=True):
+    """The queues of a database, and a sample of its keys."""
+
+    db: int | None
+    """The database's number; None for the connection's own database."""
+    queues: tuple[QueueSnapshot, ...]
+    """In the order of their names."""
+    sample: tuple[bytes, ...]
+    """Keys in the order of SCAN, which is practically random."""
+    total: int
+    """Keys in the database."""
+    searched: int
+    """Number of keys searched for queues before the time limit."""
+    left_out: frozenset[Queue] = frozenset()
+    """Possible queues that were not read because time ran out."""
+
+    def outside(self) -> list[bytes]:
+        """Return the sampled keys that belong to no queue."""
+        known = {snapshot.queue for snapshot in self.queues} | self.left_out
+        return [key for key in self.sample if known.isdisjoint(queues.holding(key, self.db))]
+
+
+def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
+    """Walk over all keys, and yield the possible queues that each step finds.
+
+    Raises:
+        RefusedError: The user may not run a command; so do the other functions here.
+    """
+    cursor = b"0"
+    while True:
+        (step,) = ask(link, [("SCAN", cursor, "MATCH", queues.PATTERN, "COUNT", KEYS_A_STEP)])
+        named = (queues.named_by(key, db) for key in _keys(step))
+        yield {queue for queue in named if queue is not None}
+        cursor = step[0] if isinstance(step, tuple) and step else b"0"
+        if cursor == b"0":
+            return
+
+
+def _named_at_once(link: Connection, db: int | None) -> Iterator[set[Queue]]:
+    (keys,) = ask(link, [("KEYS", queues.PATTERN)])
+    named = (queues.named_by(key, db) for key in strings(keys))
+    yield {queue for queue in named if queue is not None}
+
+
+def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, list[Queue]]]:
+    """Select each database in turn, and yield its number with its possible queues.
+
+    A queue's `db` is None in database 0, regardless of the connection's own database.
+
+    Args:
+        link: The connection.
+        is_alone: Whether the server has no other clients. KEYS is then used, which blocks the
+            server but takes half the time of SCAN.
+    """
+    for db in databases(link):
+        with selected(link, db):
+            number = link.db if db is None else db
+            steps = _named_at_once if is_alone else named_queues
+            named = {queue for step in steps(link, number or None) for queue in step}
+            yield number, sorted(named, key=lambda queue: queue.base)
+
+
+def _keys(step: Reply) -> tuple[bytes, ...]:
+    """Return the keys in a reply to SCAN."""
+    match step:
+        case (_cursor, [*keys]):
+            return tuple(key for key in keys if isinstance(key, bytes))
+    return ()
+
+
+def look(
+    link: Connection,
+    names: Sequence[Queue],
+    *,
+    late_ms: int = 0,
+    jobs: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
+) -> list[QueueSnapshot]:
+    """Return a snapshot of each queue, omitting names that turn out not to be queues.
+
+    Args:
+        link: The connection.
+        names: Possible queues.
+        late_ms: How long a delayed job must be overdue to count as due.
+        jobs: Known job ids, by queue. A name with no other sign of being a queue is kept if one of
+            these ids, or the first id in one of its states, has a job's hash.
+    """
+    parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
+    try:
+        existing = ask(link, (("EXISTS", *map(name.key, parts)) for name in names))
+    except RefusedError as error:
+        if "TRYAGAIN" not in str(error):
+            raise
+        existing = [1] * len(names)  # a slot is migrating, and answers only for single keys
+    names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]
+    due_ms = time.time_ns() // 1_000_000 - late_ms
+    replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
+    snapshots = list(map(queues.snapshot, names, replies))
+    unsure = _without_signs(link, [snapshot for snapshot in snapshots if not snapshot.has_settings])
+    not_queues = set(unsure) - _with_jobs(link, unsure, jobs)
+    confirmed = [
+        _with_current_note(link, snapshot)
+        for snapshot in snapshots
+        if snapshot.queue not in not_queues
+    ]
+    return with_added_ms(link, confirmed)
+
+
+def with_added_ms(link: Connection, found: Sequence[QueueSnapshot]) -> list[QueueSnapshot]:
+    """Return the snapshots with the time at which their next job was added."""
+    first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
+    added = iter(ask(link, (("HGET", job, "timestamp") for job in first)))
+    return [
+        replace(snapshot, added_ms=count(next(added)) or None) if snapshot.next_jobs else snapshot
+        for snapshot in found
+    ]
+
+
+def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
+    """Return the names that show no sign of Bull: no pause, id counter or stalled check."""
+    checked = ask(link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots))
+    unsure = []
+    for snapshot, check in zip(snapshots, checked, strict=True):
+        # Under `bull:mails:de`, such keys are those of deduplication ids of `bull:mails`.
+        is_deduplication = "de" in snapshot.queue.base.split(":")[2:]
+        if is_deduplication or not (snapshot.is_idle_bull or isinstance(check, bytes)):
+            unsure.append(snapshot.queue)
+    return unsure
+
+
+def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
+    if snapshot.pause_note and has_pause_ended(link, snapshot.queue, snapshot.pause_note):
+        return replace(snapshot, paused_by="", pause_note=b"")
+    return snapshot
+
+
+EVENTS_A_STEP, EVENT_STEPS = 500, 40
+"""How many events are searched for the end of a pause: twice as many as BullMQ keeps by default."""
+
+
+def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
+    """Return whether a queue was resumed after a pause note was written, as far as events tell.
+
+    BullMQ's own `resume` leaves the note, which would then seem to explain a later pause.
+    """
+    pause = queues.pause_of(note)
+    if pause is None or not (start := pause.first_event):
+        return False
+    later = islice(
+        events.read_range(link, queue, "XRANGE", start, "+"), EVENTS_A_STEP * EVENT_STEPS
+    )
+    try:
+        return any(event.kind == "resumed" for event in later)
+    except RefusedError:  # the note stays as it is
+        return False
+
+
+def _with_jobs(
+    link: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
+) -> set[Queue]:
+    """Return the names that have a job, recognised by the fields of its hash."""
+    firsts = ask_each(link, (_reading(name, last=0) for name in names))
+    ids = [
+        (name, job)
+        for name, entries in zip(names, firsts, strict=True)
+        for job in (*chain(*map(strings, entries)), *islice(jobs.get(name, ()), MOST_TRIED))
+    ]
+    hashes = ask(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
+    pairs = zip(ids, hashes, strict=True)
+    return {name for (name, _job), fields in pairs if len(strings(fields)) == len(JOB_FIELDS)}
+
+
+def _reading(name: Queue, last: int) -> list[Command]:
+    """Return the commands that read the entries of each state up to an index."""
+    reads = {"LLEN": "LRANGE", "ZCARD": "ZRANGE"}
+    return [(reads[state.count], name.key(state.part), 0, last) for state in STATES]
+
+
+class WorkerConnection(NamedTuple):
+    """A possible worker: a named connection, or one that blocks for jobs unnamed, as in Bull 3."""
+
+    name: str
+    """The connection name up to BullMQ's `:w:` suffix; empty if it has no name."""
+    own_name: str
+    db: int
+    address: str
+    age: int
+    """Seconds since it was opened."""
+    library: str
+
+
+def workers(link: Connection) -> list[WorkerConnection]:
+    """Return the connections of workers, and others that have a name."""
+    (clients,) = ask(link, [("CLIENT", "LIST")])
+    connections = [parts(line, between=" ") for line in text(clients).splitlines()]
+    # A Python worker gives its name to the connections for its scripts too.
+    with_reader = {
+        (fields.get("name"), fields.get("db"))
+        for fields in connections
+        if fields.get("cmd", "").lower() in ("bzpopmin", "client|setname", "client")
+    }
+    connections = [
+        fields
+        for fields in connections
+        if (fields.get("name"), fields.get("db")) not in with_reader
+        or not fields.get("cmd", "").lower().startswith(("eval", "exec", "script"))
+    ]
+    return [
+        WorkerConnection(
+            *fields.get("name", "").partition(":w:")[::2],
+            number(fields, "db"),
+            fields.get("addr", ""),
+            number(fields, "age"),
+            " ".join(filter(None, (fields.get("lib-name"), fields.get("lib-ver")))),
+        )
+        for fields in connections
+        if fields.get("name", "") not in ("", CLIENT_NAME)
+        or fields.get("cmd", "").lower() in WORKERS_WAIT_IN
+    ]
+
+
+def measure_events(link: Connection, found: Sequence[QueueSnapshot]) -> tuple[QueueSnapshot, ...]:
+    """Return the snapshots with the sizes of their events streams."""
+    sizes = key_sizes(link, [snapshot.queue.key("events") for snapshot in found])
+    pairs = zip(found, sizes, strict=True)
+    return tuple(replace(snapshot, events_bytes=size) for snapshot, size in pairs)
+
+
+FIELDS = 50
+"""SAMPLES for MEMORY USAGE. The default of 5 misses or overrates a single large field."""
+
+
+def measure_keys(link: Connection, keys: Sequence[bytes]) -> list[int]:
+    """Return the size of each key in bytes, estimated for large keys."""
+    return key_sizes(link, keys, FIELDS)
+
+
+class JobIds(NamedTuple):
+    """The ids of all jobs of a queue, as bytes, since damaged ones may not be text."""
+
+    states: Mapping[str, tuple[bytes, ...]]
+    """The ids by state, such as `wait`, in order."""
+    hashes: frozenset[bytes]
+    """Ids of jobs that have a hash."""
+
+
+def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
+    """Return the ids of all jobs of each queue, which must not change meanwhile."""
+    hashes: dict[bytes, set[bytes]] = {name.base_bytes: set() for name in names}
+    beginning = common_prefix([name.base for name in names])
+    for keys in steps(link, "MATCH", f"{_literally(beginning)}*", "TYPE", "hash"):
+        for key in keys:
+            base, _colon, part = key.rpartition(b":")
+            if base in hashes and part not in _PARTS:
+                hashes[base].add(part)
+    job_ids = []
+    replies = ask_each(link, (_reading(name, last=-1) for name in names))
+    for name, entries in zip(names, replies, strict=True):
+        states = {state.part: strings(ids) for state, ids in zip(STATES, entries, strict=True)}
+        with_hash = hashes[name.base_bytes]
+        # The scan misses ids with a colon, such as those of a scheduler's jobs.
+        unmatched = sorted(set().union(*states.values()) - with_hash)
+        existing = ask(link, (("EXISTS", name.key(job)) for job in unmatched))
+        with_hash.update(job for job, exists in zip(unmatched, existing, strict=True) if exists)
+        job_ids.append(JobIds(states, frozenset(with_hash)))
+    return job_ids
+
+
+_PARTS = frozenset(part.encode() for part in QUEUE_PARTS)
+
+
+def _literally(text: str) -> str:
+    r"""Escape a name for use in a pattern: `[a]*` becomes `\[a\]\*`."""
+    return "".join(f"\\{char}" if char in "*?[]\\" else char for char in text)

@@ -1,0 +1,417 @@
+"""Reads jobs with all their keys and their state, using plain read commands.
+
+Scripts and MULTI would be simpler, but a read-only user may run neither, and a full server refuses
+MULTI. So the state is read before and after each job, and a job that moved is read again.
+"""
+
+import time
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, compress, groupby
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.redis import budget, ranges, room
+from sturdis.access.redis.client import Link, NoRoomError, ask, checked
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.layout import RedisType
+from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, Reply, count, strings
+
+BATCH = 250
+"""Jobs that are read together: other clients wait about 1 ms."""
+
+READ_BYTES = 1 << 20
+"""The most bytes of jobs read at once, unless a single job has more: other clients wait."""
+
+PAGE = 500
+"""Entries of a log or of a parent's children that one command reads."""
+
+PAGES_AT_ONCE = 25
+
+ATTEMPTS = 4
+
+MORE = {name: b":" + name.encode() for name in layout.JOB_PARTS}
+"""The suffixes of a job's extra keys: its logs, and a flow parent's child records."""
+
+DEDUPLICATION = "deduplication"
+"""The name of the job part that holds its deduplication key.
+
+The values are the deduplication id, the expiry in Unix ms (-1 for none), and then the fields of the
+job that is stored to run next.
+"""
+
+_SCANS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
+
+
+class Job(Struct, frozen=True):
+    """A job with all its Redis keys. Strings are bytes, since they may not be text."""
+
+    id: bytes
+    fields: Mapping[bytes, bytes]
+    more: Mapping[str, Sequence[bytes]] = {}
+    """The contents of its extra keys, by the names in `MORE`."""
+    place: bytes = b""
+    """Where it is in its state: its score, or in a list the id of the job ahead of it."""
+
+    @property
+    def is_genuine(self) -> bool:
+        """Whether this really is a job: a state may name `meta`, or another program's key."""
+        return b"timestamp" in self.fields and self.id != b"meta"
+
+
+class ReadJob(Struct, gc=False):
+    """A job with its state at one moment, as text for an export."""
+
+    id: bytes
+    fields: dict[str, str]
+    parts: dict[str, Any]
+    """The contents of its extra keys, by the field names of `JobLine`."""
+    state: str = ""
+    """The sorted set that holds it; empty if it is in a list, or in no state."""
+    score: str = ""
+    has_moved: bool = False
+    """Whether it was seen to change its state, so that it is no orphan."""
+    base: bytes = b""
+    """`PREFIX:QUEUE:`, while it is read."""
+
+    @property
+    def key(self) -> bytes:
+        """The key of its hash."""
+        return self.base + self.id
+
+
+_Job = TypeVar("_Job", Job, ReadJob)
+
+
+def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[list[Job]]:
+    """Yield the jobs that exist, with their extra keys, in batches.
+
+    Args:
+        link: The connection.
+        queue: The queue.
+        places: The jobs with their places.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for batch in _size_batches(link, [*places], queue.key):
+        jobs = _read_contents(link, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
+        _add_expiries(link, queue, jobs)
+        yield [
+            Job(
+                job.id,
+                {to_bytes(name): to_bytes(value) for name, value in job.fields.items()},
+                {name: tuple(map(to_bytes, values)) for name, values in job.parts.items()},
+                places[job.id],
+            )
+            for job in jobs
+        ]
+
+
+def read_by_key(
+    link: Link, keys: Sequence[bytes], bases: Mapping[bytes, bytes], new: Container[bytes]
+) -> Iterator[list[ReadJob]]:
+    """Yield jobs of any queues without their states, in batches.
+
+    `bases` has the `ReadJob.base` of each key. `new` jobs have no logs or children yet.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for batch in _size_batches(link, keys, bytes):
+        yield _read_contents(link, {key: bases[key] for key in batch}, new=new)
+
+
+def skipping_large(
+    read_batches: Callable[[Sequence[bytes]], Iterable[list[_Job]]],
+    ids: Sequence[bytes],
+    skipped: Callable[[bytes], object] = lambda _job: None,
+    id_of: Callable[[_Job], bytes] = attrgetter("id"),
+) -> Iterator[list[_Job]]:
+    """Yield what a reader yields, except for the jobs that the server has no room to send."""
+    last = None
+    try:
+        for jobs in read_batches(ids):
+            last = id_of(jobs[-1]) if jobs else last
+            yield jobs
+    except NoRoomError:
+        for job in ids if last is None else ids[ids.index(last) + 1 :]:
+            try:
+                yield from read_batches([job])
+            except NoRoomError:
+                skipped(job)
+
+
+def read_fields(
+    link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+) -> Iterator[list[Job]]:
+    """Yield the jobs that exist, without their extra keys, in batches.
+
+    Args:
+        link: The connection.
+        queue: The queue.
+        ids: The jobs.
+        names: The fields to read; empty reads all.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for batch in _size_batches(link, ids, queue.key, names):
+        verb = "HMGET" if names else "HGETALL"
+        replies = ask(link, ((verb, queue.key(job), *names) for job in batch), measure=False)
+        hashes = (_fields(reply, names) for reply in replies)
+        yield [Job(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
+
+
+def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Parse a reply to HMGET, or to HGETALL if `names` is empty. A non-hash gives {}."""
+    values = reply if isinstance(reply, tuple) else ()
+    pairs = (
+        zip(names, values, strict=False) if names else zip(values[::2], values[1::2], strict=True)
+    )
+    return {name: value for name, value in pairs if isinstance(value, bytes)}
+
+
+def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    """Yield the jobs that exist with their states, in the order of `ids`, in batches.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    for batch in _size_batches(link, ids, queue.key):
+        jobs, unsettled = _read(link, queue, batch)
+        for _attempt in range(ATTEMPTS):
+            if not unsettled:
+                break
+            moved = {job for job in unsettled if jobs[job].has_moved}
+            reread, still_unsettled = _read(
+                link, queue, unsettled, measure=True
+            )  # it may have grown
+            for job in unsettled:
+                if job in reread:
+                    jobs[job] = reread[job]
+                    jobs[job].has_moved |= job in moved
+                else:
+                    del jobs[job]
+            unsettled = still_unsettled
+        for job in unsettled:
+            _derive_state(jobs[job])
+        yield [*jobs.values()]
+
+
+def _size_batches(
+    link: Link, ids: Sequence[bytes], key_of: Callable[[bytes], bytes], names: Sequence[bytes] = ()
+) -> Iterator[list[bytes]]:
+    """Split ids into batches that the server has room for; raise `NoRoomError` at a larger job."""
+    verb = "HMGET" if names else "HGETALL"
+    for start in range(0, len(ids), PAGE):
+        page = ids[start : start + PAGE]
+        commands: list[Command] = [(verb, key_of(job), *names) for job in page]
+        sizes, limits = budget.sizes(link, commands), budget.room(link)
+        for batch in room.batches(sizes, min(READ_BYTES, limits.batch)):
+            if sizes[batch.start] > limits.item:
+                raise NoRoomError(commands[batch.start])
+            yield [*page[batch]]
+
+
+def _read_contents(
+    link: Link, bases: Mapping[bytes, bytes], *, measure: bool = False, new: Container[bytes] = ()
+) -> list[ReadJob]:
+    """Return the jobs that exist with their other keys, but without their states."""
+    jobs = [ReadJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
+    groups = _by_queue(job for job in jobs if job.key not in new)
+    any_part = [_exists(group, MORE) for group in groups]
+    replies = ask(link, [*any_part, *[(b"HGETALL", key) for key in bases]], measure=measure)
+    for job, reply in zip(jobs, replies[len(groups) :], strict=True):
+        job.fields = to_fields(reply)
+    # Most jobs have no other keys.
+    extended = [group for group, parts in zip(groups, replies, strict=False) if parts != 0]
+    deduplicated = [job for job in jobs if "deid" in job.fields]
+    _add_parts(link, extended)
+    _add_deduplication(link, deduplicated)
+    # A job that was deleted after its hash was read would seem to have no other keys.
+    checked = [job.key for job in chain(*extended, deduplicated)]
+    exists = dict(zip(checked, ask(link, [("EXISTS", key) for key in checked]), strict=True))
+    genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
+    return [job for job in genuine if exists.get(job.key, True)]
+
+
+def _by_queue(jobs: Iterable[ReadJob]) -> list[list[ReadJob]]:
+    """Group jobs for commands with several keys, which must be in one slot of a cluster."""
+    return [[*group] for _base, group in groupby(jobs, attrgetter("base"))]
+
+
+def _exists(jobs: Iterable[ReadJob], parts: Iterable[str]) -> Command:
+    return ("EXISTS", *[job.key + MORE[part] for job in jobs for part in parts])
+
+
+def _read(
+    link: Link, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
+) -> tuple[dict[bytes, ReadJob], list[bytes]]:
+    """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
+    states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
+    replies = ask(link, states)
+    bases = dict.fromkeys(map(queue.key, ids), queue.key(b""))
+    jobs = {job.id: job for job in _read_contents(link, bases, measure=measure)}
+    for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
+        if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
+            for name, first, second in zip(ids, before, after, strict=True):
+                if (first or second) and (job := jobs.get(name)):
+                    job.has_moved |= first != second
+                    if isinstance(second, bytes):
+                        job.state, job.score = state, second.decode()
+    return jobs, [
+        job.id
+        for job in jobs.values()
+        if job.has_moved or ("finishedOn" in job.fields) != (job.state in FINISHED)
+    ]
+
+
+def _derive_state(job: ReadJob) -> None:
+    """Infer the state of a job that kept moving from its `finishedOn` and `returnvalue`."""
+    if not job.has_moved:
+        return
+    if (finished := job.fields.get("finishedOn", "")).isdecimal():
+        job.state, job.score = "completed" if "returnvalue" in job.fields else "failed", finished
+    elif job.state in FINISHED:
+        job.state = job.score = ""
+
+
+def to_fields(reply: Reply) -> dict[str, str]:
+    """Decode a reply to HGETALL; empty if the key is not a hash."""
+    if not isinstance(reply, tuple):
+        return {}
+    try:
+        texts = map(bytes.decode, reply)
+        return dict(zip(texts, texts, strict=True))
+    except UnicodeDecodeError:
+        escaped = map(to_text, strings(reply))
+        return dict(zip(escaped, escaped, strict=True))
+
+
+def _add_parts(link: Link, groups: Sequence[Sequence[ReadJob]]) -> None:
+    """Add logs and children. `dependencies` is read first, so no child is missed as it ends."""
+    for names in (("dependencies",), ("logs", *layout.ENDED_CHILDREN)):
+        searches = [(name, group) for name in names for group in groups]
+        counts = ask(link, [_exists(group, [name]) for name, group in searches])
+        candidates = [(name, job) for name, group in compress(searches, counts) for job in group]
+        kinds = ask(link, [("TYPE", job.key + MORE[name]) for name, job in candidates])
+        owners: dict[str, list[ReadJob]] = {name: [] for name in names}
+        for (name, job), kind in zip(candidates, kinds, strict=True):
+            if kind == layout.JOB_PARTS[name].encode():
+                owners[name].append(job)
+        for name, jobs in owners.items():
+            _add_part(link, name, jobs)
+    for job in chain(*groups):
+        if children := job.parts.get("dependencies"):
+            ended = {*chain(*(job.parts.get(name, ())[::2] for name in layout.ENDED_CHILDREN))}
+            job.parts["dependencies"] = [child for child in children if child not in ended]
+
+
+def _add_part(link: Link, name: str, jobs: Sequence[ReadJob]) -> None:
+    kind = layout.JOB_PARTS[name]
+    contents = read_keys(link, kind, [job.key + MORE[name] for job in jobs])
+    for job, values in zip(jobs, contents, strict=True):
+        # A hash with `opts` is another job, whose id happens to end in this suffix.
+        if values and not (kind == "hash" and "opts" in values[::2]):
+            job.parts[name] = values
+
+
+def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
+    reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
+    names = [(job.base, to_bytes(job.fields["deid"])) for job in jobs]
+    replies = iter(
+        ask(link, ((verb, base + part + name) for base, name in names for verb, part in reads))
+    )
+    for job, owner, ttl, next_job in zip(jobs, replies, replies, replies, strict=True):
+        if owner == job.id and ttl != -2:  # noqa: PLR2004  PTTL: the key has just expired
+            expires = str(expiry(ttl) or -1)
+            job.parts[DEDUPLICATION] = [
+                job.fields["deid"],
+                expires,
+                *map(to_text, strings(next_job)),
+            ]
+
+
+def _add_expiries(link: Link, queue: Queue, jobs: Sequence[ReadJob]) -> None:
+    """Add when keys of the jobs expire. BullMQ sets no expiry, but some applications do."""
+    keys = [
+        (job, suffix)
+        for job in jobs
+        for suffix in (b"", *(MORE[name] for name in job.parts if name in MORE))
+    ]
+    replies = ask(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
+    for (job, suffix), ttl in zip(keys, replies, strict=True):
+        if expires := expiry(ttl):
+            job.parts.setdefault("expiries", []).extend((to_text(suffix), str(expires)))
+
+
+def expiry(left: Reply) -> int | None:
+    """Convert a reply to PTTL to Unix ms; None if the key does not expire."""
+    return time.time_ns() // 1_000_000 + left if isinstance(left, int) and left >= 0 else None
+
+
+def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
+    """Yield the content of each list, set, hash or sorted set, which is read in pages."""
+    for start in range(0, len(keys), PAGES_AT_ONCE):
+        batch = keys[start : start + PAGES_AT_ONCE]
+        commands = [_page(kind, key, 0) for key in batch]
+        replies = budget.call_all(link, commands, is_divisible=True)
+        for key, command, first in zip(batch, commands, replies, strict=True):
+            if first is budget.NO_ROOM and kind in ("list", "hash"):
+                pages = _large_log(link, key) if kind == "list" else _large_hash(link, key)
+            else:
+                pages = _pages(link, kind, key, checked(command, first))
+            values = [*map(to_text, chain.from_iterable(pages))]
+            if kind == "set":  # SSCAN and its like may repeat entries
+                values = [*dict.fromkeys(values)]
+            elif kind != "list":
+                values = [*chain(*dict(zip(values[::2], values[1::2], strict=True)).items())]
+            yield values
+
+
+def _large_log(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+    position, has_more = 0, True
+    while has_more:
+        lines, has_more = ranges.first_page(link, _page("list", key, position))
+        position += len(lines)
+        yield strings(lines)
+
+
+def _large_hash(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+    if count(ask(link, [("HLEN", key)])[0]) * budget.ENTRY_BYTES > budget.room(link).item:
+        raise NoRoomError(("HKEYS", key))
+    names = strings(ask(link, [("HKEYS", key)])[0])
+    for name, value in zip(names, ask(link, [("HGET", key, name) for name in names]), strict=True):
+        if isinstance(value, bytes):
+            yield name, value
+
+
+def _page(kind: RedisType, key: bytes, cursor: int) -> Command:
+    if kind == "list":
+        return ("LRANGE", key, cursor, cursor + PAGE - 1)
+    return (_SCANS[kind], key, str(cursor), "COUNT", PAGE)
+
+
+def _pages(link: Link, kind: RedisType, key: bytes, reply: Reply) -> Iterator[Sequence[bytes]]:
+    cursor = 0
+    while isinstance(reply, tuple):
+        if kind == "list":
+            yield strings(reply)
+            cursor = cursor + PAGE if len(reply) == PAGE else 0
+        else:
+            yield strings(reply[1])
+            cursor = int(strings(reply[:1])[0])
+        if not cursor:
+            return
+        (reply,) = ask(link, [_page(kind, key, cursor)], measure=False)  # the whole key fits
+
+
+def scan_members(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+    """Yield the members of a sorted set in pages, some perhaps twice."""
+    (first,) = ask(link, [_page("zset", key, 0)])
+    return (page[::2] for page in _pages(link, "zset", key, first))

@@ -1,0 +1,86 @@
+"""Detects a queue's BullMQ major version, since each version stores jobs differently."""
+
+from itertools import chain
+
+from sturdis.access.bullmq.discovery import existing
+from sturdis.access.redis.client import Link, ask
+from sturdis.errors import UsageError
+from sturdis.model.bullmq import dialects
+from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.model.replies import strings
+
+NEWEST = 6
+"""The newest BullMQ major version whose data layout is supported."""
+
+BULL = 2
+"""The version number that stands for Bull 3, which is closest to BullMQ 3."""
+
+
+def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
+    """Return a queue's BullMQ major version, or `BULL`; 0 if unknown.
+
+    The queue's `meta` names the version that last opened it, and its keys show which versions have
+    worked on it. If it may be 5 or 6, the result is 6 where both can use what 6 writes. `asked` is
+    the user's override.
+
+    Raises:
+        UsageError: `usage`: there is no such queue, or its version is not supported.
+        RefusedError: The user may not read it.
+    """
+    snapshot, possible = _releases(link, queue)
+    return asked or dialects.for_jobs(possible, is_paused=snapshot.is_paused)
+
+
+def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> int:
+    """Return the version like `release_of`, but 0 unless its pause format is certain."""
+    _snapshot, possible = _releases(link, queue)
+    return asked or dialects.for_pausing(possible)
+
+
+def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
+    """Return a queue with the major releases whose scripts may be working on it."""
+    snapshot = existing(link, queue)
+    if snapshot.major > NEWEST:
+        raise UsageError(
+            "usage",
+            f"{queue} is a queue of BullMQ {snapshot.release}, whose jobs Sturdis does not change",
+            why=f"this is known for Bull 3 and BullMQ 3 to {NEWEST}",
+            do="call the method of the same name in your application",
+        )
+    if snapshot.is_of_bull:
+        return snapshot, (BULL,)
+    return snapshot, dialects.possible_releases(snapshot.release, _traces(link, snapshot))
+
+
+def _traces(link: Link, snapshot: QueueSnapshot) -> dialects.Traces:
+    key = snapshot.queue.key
+    marker, priority, counter, *newest = ask(
+        link,
+        [
+            *(("TYPE", key(part)) for part in ("marker", "priority", "pc")),
+            *(("ZRANGE", key(state), -1, -1) for state in FINISHED),
+        ],
+    )
+    ids = chain(*map(strings, newest))
+    attempts = ask(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
+    counted = [reply for reply in attempts if isinstance(reply, tuple)]
+    return dialects.Traces(
+        has_marker=marker == b"zset",
+        has_priority=priority == b"zset",
+        has_priority_counter=counter == b"string",
+        has_short_fields=any(short for short, _long in counted),
+        has_long_fields=any(long and not short for short, long in counted),
+        has_paused_list=bool(snapshot.counts.get("paused")),
+        waits_while_paused=snapshot.is_paused and bool(snapshot.counts.get("waiting")),
+    )
+
+
+def unknown_release(queue: Queue, why: str) -> UsageError:
+    """Return the error for a queue whose BullMQ version is needed but unknown."""
+    return UsageError(
+        "usage",
+        f"it is not known which release of BullMQ works on {queue}",
+        why=f"neither its version nor its keys tell, and {why}",
+        do="add --release with the major release of your BullMQ; for a port, that of its scripts: "
+        "6 for the Python BullMQ 3 and for .NET",
+    )

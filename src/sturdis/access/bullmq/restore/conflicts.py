@@ -1,0 +1,128 @@
+"""Handles saved jobs whose ids have been taken by other jobs, and the flows they are in."""
+
+import json
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_format import LISTED, JobLine, KeyLine
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import Queue
+
+JobKey = tuple[int | None, str]
+"""A job's database (None for 0 or unknown), and the key of its hash."""
+
+
+class Conflict(Struct, frozen=True):
+    """A saved job whose id has been taken by another job."""
+
+    queue: Queue
+    id: str
+    new_id: str
+    """Its replacement id, `ID-TIMESTAMP`. It is stable, so a repeated restore recognises it."""
+    state: str
+
+    @classmethod
+    def of(cls, job: JobLine) -> "Conflict":
+        """Return the conflict of a job."""
+        return cls(queue_of(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
+
+    @property
+    def key(self) -> JobKey:
+        """Its key under the saved id."""
+        return self.queue.db, self.queue.key(self.id)
+
+
+def key_of(job: JobLine) -> JobKey:
+    """Return the key of a job."""
+    queue = queue_of(job)
+    return queue.db, queue.key(job.id)
+
+
+def has_generated_id(job: JobLine) -> bool:
+    """Return whether a job's id came from the queue's counter, rather than from `jobId`."""
+    if not (job.id.isascii() and job.id.isdigit()):
+        return False
+    try:
+        return json.loads(job.fields.get("opts", "{}")).get("jobId") in (None, "")
+    except (AttributeError, ValueError, RecursionError):
+        return True
+
+
+def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[JobKey]:
+    """Return all jobs of each flow that has a conflicting job which is not completed.
+
+    If they were restored, a parent could get the result of the unrelated job with its child's id.
+    """
+    needed = {conflict.key for conflict in conflicts if conflict.state != "completed"}
+    if not needed:
+        return set()
+    parents: dict[JobKey, JobKey] = {}
+    for job in jobs:
+        if parent := job.fields.get("parentKey"):
+            key = key_of(job)
+            parents[key] = (key[0], parent)
+
+    def root_of(key: JobKey) -> JobKey:
+        visited = set()
+        while key in parents and key not in visited:
+            visited.add(key)
+            key = parents[key]
+        return key
+
+    roots = {*map(root_of, needed)}
+    return {key for key in (*parents, *parents.values()) if root_of(key) in roots}
+
+
+class Renames(Struct, frozen=True):
+    """Gives jobs their new ids, in every line that refers to them."""
+
+    conflicts: Mapping[JobKey, Conflict] = field(default_factory=dict)
+
+    def apply(self, job: JobLine) -> JobLine:
+        """Return a job with each conflicting id replaced by its new id.
+
+        That covers the job's own id, and its references to its parent, its children and the job
+        ahead of it in a list.
+        """
+        if not self.conflicts:
+            return job
+        queue, fields = queue_of(job), dict(job.fields)
+        if parent := self.conflicts.get((queue.db, fields.get("parentKey", ""))):
+            fields["parentKey"] = parent.queue.key(parent.new_id)
+            if "parent" in fields:
+                fields["parent"] = _with_id(fields["parent"], parent.new_id)
+        ended = {name: [*getattr(job, name)] for name in layout.ENDED_CHILDREN}
+        for pairs in ended.values():
+            pairs[::2] = [self._key(queue, child) for child in pairs[::2]]
+        return replace(
+            job,
+            id=self._id(queue, job.id),
+            place=self._id(queue, job.place) if job.state in LISTED else job.place,
+            fields=fields,
+            dependencies=[self._key(queue, child) for child in job.dependencies],
+            **ended,
+        )
+
+    def apply_to_key(self, line: KeyLine) -> KeyLine:
+        """Point a deduplication key at its job's new id. Other keys are returned unchanged."""
+        if not line.key.startswith("de:"):
+            return line
+        return replace(line, values=[self._id(queue_of(line), line.values[0])])
+
+    def _id(self, queue: Queue, job: str) -> str:
+        conflict = self.conflicts.get((queue.db, queue.key(job)))
+        return conflict.new_id if conflict else job
+
+    def _key(self, queue: Queue, key: str) -> str:
+        conflict = self.conflicts.get((queue.db, key))
+        return conflict.queue.key(conflict.new_id) if conflict else key
+
+
+def _with_id(parent: str, new_id: str) -> str:
+    try:
+        return json.dumps(json.loads(parent) | {"id": new_id}, separators=(",", ":"))
+    except (ValueError, TypeError, RecursionError):  # BullMQ cannot read it either
+        return parent

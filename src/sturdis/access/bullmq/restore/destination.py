@@ -1,0 +1,287 @@
+"""The queue on the server that saved jobs go to, and the scripts that write to it."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.export_format import (
+    LISTED,
+    ORPHANED,
+    WHOLE,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.access.bullmq.reader import DEDUPLICATION, MORE
+from sturdis.access.bullmq.restore_file import priority_of, queue_of
+from sturdis.access.local import clock
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.replies import ErrorReply, Reply, count, text, texts
+
+BATCH = 60
+"""Jobs that one run of a script restores: other clients wait about 3 ms."""
+
+BATCH_BYTES = 1 << 20
+
+REPLY_SECONDS = 120.0
+"""Longest wait for a script: a single job may have 1 GiB."""
+
+Action = Literal["head", "tail", "search", "stage", "note"]
+"""How jobs.lua puts jobs into the wait list.
+
+`head` pushes them to the head. `search` and `tail` insert each behind the job that was ahead of it.
+`stage` writes their keys but does not list them yet. `note` only records jobs that need no restore.
+"""
+
+_NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
+
+_COARSE = {"unscored": "present", "renamed": "present", "unmarked": "before"}
+
+
+class SavedJob(Struct, frozen=True):
+    """A saved job, as the scripts take it."""
+
+    queue: Queue
+    state: str
+    release: int
+    id: bytes
+    place: bytes
+    keys: dict[bytes, list[bytes]]
+    """The flattened content of each of its keys, by key suffix, or under `DEDUPLICATION`."""
+    file: bytes
+    """The id of the export file that it comes from."""
+
+    @classmethod
+    def of(cls, line: JobLine) -> "SavedJob":
+        """Convert a line of an export file."""
+        keys = {b"": _flat(line.fields.items())}
+        for name, end in (MORE | _NOT_KEYS).items():
+            if values := getattr(line, name):
+                keys[end] = [*map(to_bytes, values)]
+        job, place, file = map(to_bytes, (line.id, line.place, line.file))
+        return cls(
+            queue_of(line), line.state, line.major or line.release or 0, job, place, keys, file
+        )
+
+    @property
+    def fields(self) -> dict[bytes, bytes]:
+        """The fields of the job's hash."""
+        flat = self.keys[b""]
+        return dict(zip(flat[::2], flat[1::2], strict=True))
+
+    @property
+    def priority(self) -> int:
+        """Its priority; 0 if it has none."""
+        value = self.fields.get(b"priority", b"0")
+        return int(value) if value.isdigit() else 0
+
+    @property
+    def mark(self) -> bytes:
+        """`ID@TIMESTAMP`, the field that records this job as restored; empty if it is finished."""
+        return b"" if self.state in FINISHED else self.id + b"@" + self.fields[b"timestamp"]
+
+
+class Entry(Struct, frozen=True):
+    """A job prepared for the restore scripts."""
+
+    line: JobLine
+    """The job's line, with any new ids for itself, its parent and its children."""
+    saved_id: str
+    stamp: str = ""
+    """For an orphaned hash, its timestamps when it was inspected; otherwise empty."""
+    has_not_run: bool = False
+    """Whether it is known not to have run, although the server did not record its removal."""
+
+    @property
+    def mark(self) -> bytes:
+        """Like `SavedJob.mark`. A full export adds its file id: a job can be lost twice."""
+        line = self.line
+        if line.state in FINISHED or line.state == ORPHANED:
+            return b""
+        mark = f"{self.saved_id}@{line.fields['timestamp']}"
+        return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
+
+    def identity(self) -> list[bytes]:
+        """Return the arguments by which jobs.lua recognises the job."""
+        line = self.line
+        names = (line.id, line.fields["timestamp"], line.fields.get("name", ""))
+        return [*map(to_bytes, names), self.mark, b"" if self.has_not_run else to_bytes(line.file)]
+
+    def content(self) -> list[bytes | int | str]:
+        """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
+        job = SavedJob.of(self.line)
+        part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
+        arguments: list[bytes | int | str] = [
+            part,
+            job.place,
+            priority_of(self.line),
+            len(job.keys),
+        ]
+        for suffix, values in job.keys.items():
+            arguments += [suffix, len(values), *values]
+        return arguments
+
+
+def size_of(job: JobLine) -> int:
+    """Estimate a job's share of a batch in bytes. Each child link costs an extra command."""
+    entries = len(job.dependencies) + len(job.unsuccessful)
+    return sum(map(len, chain(job.fields.values(), job.logs, job.processed))) + 2_000 * entries
+
+
+def batches(
+    entries: Iterable[Entry], most: int, most_bytes: int = BATCH_BYTES
+) -> Iterator[list[Entry]]:
+    """Yield the entries in batches of at most `most` jobs, and of about `most_bytes`."""
+    batch: list[Entry] = []
+    size = 0
+    for entry in entries:
+        batch.append(entry)
+        size += size_of(entry.line)
+        if len(batch) >= most or size >= most_bytes:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+class Destination(Struct, frozen=True):
+    """A queue on the server. Every method raises TargetError if the server refuses."""
+
+    link: Link
+    """The connection to the queue's master."""
+    queue: Queue
+    release: int
+    again: bool
+    """Whether to restore even jobs that the server remembers as restored before."""
+    new_ids: bool = False
+    """Whether to restore also jobs whose deduplication ids other jobs have."""
+    is_plan: bool = False
+    """Whether the methods for schedulers and keys, and `mend`, make a dry run."""
+
+    @property
+    def batch_bytes(self) -> int:
+        """The size of a batch of jobs that fits into the server's free memory.
+
+        The server holds a request up to three times: as received, as arguments, and in Lua.
+        """
+        return min(BATCH_BYTES, budget.room(self.link).batch // 3)
+
+    def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
+        """Return the reply to a script."""
+        with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
+            reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
+        if isinstance(reply, ErrorReply):
+            error = scripts.refused(self.link, f"put back jobs of {self.queue}", self.queue, reply)
+            if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
+                error.do = "raise maxmemory, then run this again: it goes on where it ended"
+            raise error
+        return reply
+
+    def wait_list(self) -> str:
+        """Return the key that waiting jobs belong in."""
+        return self._run_jobs("check", ())[0]
+
+    def check(self, entries: Sequence[Entry]) -> Sequence[str]:
+        """Return the verdict that `write` would give each job, or "staged". Writes nothing."""
+        arguments = chain(*((*entry.identity(), b"", b"-1") for entry in entries))
+        verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
+        return [_COARSE.get(verdict, verdict) for verdict in verdicts]
+
+    def inspect(self, entries: Sequence[Entry]) -> Sequence[str]:
+        """Return verdicts like `check`, plus these more detailed ones.
+
+        - `duplicate`: another job has its deduplication id.
+        - `renamed`: it exists as ID-TIMESTAMP.
+        - `unmarked`: the server knows its file, but has no record of its removal.
+        - `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
+        """
+        return self._run_jobs("check", chain(*map(self._identity, entries)))[1:]
+
+    def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
+        """Restore jobs, and return a `survey.Verdict` for each, such as "back" or "present"."""
+        arguments: list[bytes | int | str] = []
+        for entry in entries:
+            arguments += (*self._identity(entry), entry.stamp, *entry.content())
+        return self._run_jobs(action, arguments)[1:]
+
+    def _identity(self, entry: Entry) -> list[bytes]:
+        is_unique = entry.line.deduplication and entry.mark and not self.new_ids
+        name, ends = entry.line.deduplication[:2] if is_unique else ("", "-1")
+        return [*entry.identity(), to_bytes(name), to_bytes(ends)]
+
+    def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
+        return texts(self.run("restore", action, clock.now_ms(), int(self.again), *arguments))
+
+    def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
+        """Raise the queue's counters, and add its missing settings.
+
+        Return True if the queue was saved as paused but was resumed later, and so is not paused.
+        """
+        return self._settings("settings", last_id, last_priority, line) == 1
+
+    def lacks(self, last_id: int, last_priority: int, line: QueueLine | None) -> str:
+        """Return what `write_settings` would restore: "pause", "settings", or "" for nothing."""
+        return text(self._settings("plan settings", last_id, last_priority, line))
+
+    def _settings(self, action: str, last_id: int, priority: int, line: QueueLine | None) -> Reply:
+        numbers = (last_id, priority, int(line is not None and line.is_paused))
+        settings = _flat(line.settings.items()) if line else []
+        return self.run("restore_queue", action, *numbers, *settings)
+
+    def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
+        """Add the schedulers that the queue lacks, and return how many."""
+        arguments: list[str | bytes | int] = []
+        for line in lines:
+            arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
+            arguments += _flat(line.fields.items())
+        return count(self.run("restore_queue", self._action("schedulers"), *arguments))
+
+    def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
+        """Yield the ids of saved next jobs whose schedulers have another next job by now."""
+        asked = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
+        with keyspace.selected(self.link, self.queue.db):
+            for line, score in zip(lines, self.link.call_all(asked), strict=True):
+                name, saved = to_bytes(line.id), int(float(line.next))
+                if isinstance(score, bytes) and (due := int(float(score))) != saved:
+                    keys = map(self.queue.key, layout.next_job_ids(name, due))
+                    if 1 in self.link.call_all([("EXISTS", key) for key in keys]):
+                        yield from layout.next_job_ids(name, saved)
+
+    def write_keys(self, lines: Sequence[KeyLine]) -> int:
+        """Add the keys that the queue lacks, unless they have expired; return how many."""
+        arguments: list[str | bytes | int] = []
+        for line in lines:
+            ttl_ms = -1 if line.expires is None else max(0, line.expires - clock.now_ms())
+            suffix = to_bytes(line.key)
+            if ttl_ms:
+                arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
+                arguments += [len(line.values), *map(to_bytes, line.values)]
+        return count(self.run("restore_queue", self._action("keys"), *arguments))
+
+    def mend(self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]) -> list[str]:
+        """Repair references to jobs that are about to be restored; return a verdict for each.
+
+        `unlist` removes a deleted job's id from a list, and `link` makes a parent wait for its
+        child again. `jobs` has each job's arguments for remnants.lua.
+        """
+        verdicts: list[str] = []
+        while remaining := jobs[len(verdicts) :]:
+            verdicts += texts(
+                self.run("restore_remnants", self._action(action), *chain(*remaining))
+            )
+        return verdicts
+
+    def _action(self, name: str) -> str:
+        return f"plan {name}" if self.is_plan else name
+
+
+def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+    return [*map(to_bytes, chain.from_iterable(pairs))]

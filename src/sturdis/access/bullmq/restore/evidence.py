@@ -1,0 +1,45 @@
+"""Determines whether a missing saved job was deleted, or was taken by a worker.
+
+A script that fails halfway deletes jobs without recording it. Earlier releases then wrote into the
+file that those jobs were unchanged.
+"""
+
+from sturdis.access.bullmq import events, history
+from sturdis.access.bullmq.export_format import SCORED, JobLine, to_bytes
+from sturdis.access.bullmq.restore.destination import Destination, Entry
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import ask
+from sturdis.model.bullmq.changes import fold
+
+_STATES = {
+    "waiting": ("waiting", "paused", "prioritized"),
+    "delayed": ("delayed",),
+    "failed": ("failed",),
+    "completed": ("completed",),
+}
+"""The events after which a job can be removed, with the states that it is in then."""
+
+
+class Witness:
+    """Evidence about a queue's missing jobs. It reads the event stream once."""
+
+    def __init__(self, to: Destination) -> None:
+        self._to = to
+        with keyspace.selected(to.link, to.queue.db):
+            changes = fold(events.read(to.link, to.queue), details=False)
+        self._last_events = {change.id: change.state for change in changes}
+
+    def was_deleted(self, job: JobLine) -> bool | None:
+        """Return whether a job was deleted in its saved state; None if there is no evidence."""
+        if job.id.startswith("repeat:"):  # its scheduler has replaced it
+            return False
+        link, queue, name = self._to.link, self._to.queue, to_bytes(job.id)
+        with keyspace.selected(link, queue.db):
+            state = queue.key(job.state if job.state in SCORED else "delayed")
+            marked = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
+            progress, score = ask(link, [marked, ("ZSCORE", state, name)])
+        if progress == b"removed" or score is not None:  # a worker would have removed the id
+            return True
+        # Streams are trimmed at their beginning, so a job that has any event has its last one.
+        last = self._last_events.get(job.id)
+        return None if last is None else job.state in _STATES.get(last, ())

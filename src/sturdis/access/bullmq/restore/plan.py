@@ -1,0 +1,251 @@
+"""Decides what restoring a file changes on the server; docs/export.md#restoring.
+
+The survey has a verdict on each saved job (survey.py). A conflict is a saved job whose id now
+belongs to another job on the server.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_format import (
+    WHOLE,
+    JobLine,
+    KeyLine,
+    QueuePart,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.access.bullmq.restore.conflicts import (
+    Conflict,
+    JobKey,
+    Renames,
+    flow_members,
+    has_generated_id,
+    key_of,
+)
+from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
+from sturdis.access.bullmq.restore.targets import Options, targets
+from sturdis.access.bullmq.restore_file import Saved, queue_of
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.queues import Queue
+
+_L = TypeVar("_L", bound=QueuePart)
+
+LOST = (WHOLE, "missing")
+"""The `reason` values of files whose jobs were lost in an accident.
+
+Other files undo a command, and no command removes a child from a waiting parent.
+"""
+
+
+class FailedChild(Struct, frozen=True):
+    """A child job that is restored as failed, and that its parent keeps waiting for."""
+
+    queue: Queue
+    """The destination queue on the server."""
+    id: str
+    parent: str
+    """The parent's key."""
+
+
+class Plan(Struct):
+    """What restoring a file would do to the server now."""
+
+    saved: Saved
+    jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
+    """The number of jobs to restore, by queue and state."""
+    present: int = 0
+    """Jobs that the server has."""
+    before: int = 0
+    """Jobs that were restored before or never removed, and that may have run since."""
+    conflicts: list[Conflict] = field(default_factory=list)
+    """Jobs whose ids other jobs have. Each is either renamed or left out."""
+    left_out: set[JobKey] = field(default_factory=set)
+    """The conflicts that are not renamed, the duplicates, and the other jobs of their flows."""
+    again: bool = False
+    renamed: list[Conflict] = field(default_factory=list)
+    """The restored jobs that get a new id."""
+    duplicates: list[Conflict] = field(default_factory=list)
+    """Jobs whose deduplication ids other jobs have."""
+    in_flows: int = 0
+    """Jobs that are left out only because another job of their flow is."""
+    uncertain: list[Conflict] = field(default_factory=list)
+    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
+    parents_gone_on: list[str] = field(default_factory=list)
+    """The keys of parents that have run or are gone, and will not wait for restored children."""
+    schedulers: int = 0
+    settings: list[Queue] = field(default_factory=list)
+    """Queues that lack settings, counters, metrics or deduplication keys."""
+    pauses: list[Queue] = field(default_factory=list)
+    """Queues that will be paused again."""
+    failed_children: list[FailedChild] = field(default_factory=list)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is to be restored."""
+        return not (
+            self.jobs or self.schedulers or self.settings or self.pauses or self.saved.fixes
+        )
+
+    @property
+    def refused(self) -> list[Conflict]:
+        """The conflicts that are left out."""
+        renamed = set(self.renamed)
+        return [conflict for conflict in self.conflicts if conflict not in renamed]
+
+
+def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
+    """Return what `run.restore` would do; it changes nothing, and raises the same errors."""
+    with Masters(link) as masters:
+        destinations = targets(masters, saved, options)
+        dry_targets = {
+            queue: replace(destination, is_plan=True) for queue, destination in destinations.items()
+        }
+        with surveyed(path, saved, dry_targets) as survey:
+            planned = decide(survey, options)
+            planned.parents_gone_on = link_children(survey)
+            planned.failed_children = failed_children(survey, planned.parents_gone_on)
+            for destination, schedulers in lines_of(survey, SchedulerLine):
+                planned.schedulers += destination.write_schedulers(schedulers)
+            lacking = {
+                destination.queue
+                for destination, keys in free_keys(survey, planned)
+                if destination.write_keys(keys)
+            }
+        for queue, destination in dry_targets.items():
+            counters = saved.last_ids[queue], saved.last_priorities[queue]
+            lacks = destination.lacks(*counters, saved.settings.get(queue))
+            if lacks == "pause":
+                planned.pauses.append(destination.queue)
+            if (lacks and queue in saved.settings) or destination.queue in lacking:
+                planned.settings.append(destination.queue)
+    return planned
+
+
+def decide(survey: Survey, options: Options) -> Plan:
+    """Settle the conflicts in a survey, and return the plan for its jobs."""
+    planned = Plan(survey.saved, again=options.again)
+    for destination, schedulers in lines_of(survey, SchedulerLine):
+        # The application has registered these schedulers again: both next jobs would run.
+        number = survey.queues.index(queue_of(schedulers[0]))
+        rows = [(number, job) for job in destination.superseded_jobs(schedulers)]
+        survey.update("verdict = 'present'", f"queue = ? AND id = ? AND {RETURNING}", rows)
+    _resolve_conflicts(survey, planned, new_ids=options.new_ids)
+    counted = "queue, state, verdict, count(*)", "1 GROUP BY queue, state, verdict"
+    for number, state, verdict, jobs in survey.rows(*counted):
+        if verdict in ("back", "staged", "unplaced"):
+            planned.jobs[survey.queues[number], state] += jobs
+        planned.present += jobs * (verdict == "present")
+        planned.before += jobs * (verdict == "before")
+        planned.in_flows += jobs * (verdict == "in flow")
+    planned.uncertain = _named(survey, "verdict = 'uncertain'")
+    return planned
+
+
+def _named(survey: Survey, condition: str) -> list[Conflict]:
+    return [Conflict.of(survey.job(offset)) for offset in survey.offsets(condition)]
+
+
+def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
+    """Give new ids to conflicts with generated ids. Leave out the rest, with their flows."""
+    conflicts, renamed = {}, set()
+    for offset in survey.offsets("verdict = 'conflict'"):
+        job = survey.job(offset)
+        conflicts[offset] = Conflict.of(job)
+        if new_ids or has_generated_id(job):
+            renamed.add(offset)
+    planned.conflicts = [*conflicts.values()]
+    planned.duplicates = _named(survey, "verdict = 'duplicate'")
+    refused = [conflict for offset, conflict in conflicts.items() if offset not in renamed]
+    refused += planned.duplicates
+    flows = flow_members(refused, map(survey.job, survey.offsets("1")))
+    planned.left_out = {conflict.key for conflict in refused} | flows
+
+    def update(changes: str, offsets: Iterable[int]) -> None:
+        survey.update(changes, "offset = ?", [(offset,) for offset in offsets])
+
+    update("verdict = 'back', is_renamed = 1", renamed)
+    if flows:
+        returning = survey.offsets(RETURNING)
+        members = [offset for offset in returning if key_of(survey.job(offset)) in flows]
+        update("verdict = 'in flow', is_renamed = 0", members)
+        update("verdict = 'conflict'", renamed.intersection(members))
+    planned.renamed = _named(survey, f"is_renamed AND {RETURNING}")
+    survey.renames = Renames({conflict.key: conflict for conflict in _named(survey, "is_renamed")})
+
+
+def link_children(survey: Survey) -> list[str]:
+    """Make live parents wait for their restored children. Return the parents that cannot."""
+    returning = survey.offsets("(is_parent OR state = 'failed') AND verdict = 'back'")
+    parents = {key_of(survey.entry(offset).line) for offset in returning}
+    gone: dict[str, None] = {}
+    for number, (queue, destination) in enumerate(survey.targets.items()):
+        offsets = survey.offsets(f"queue = ? AND is_child AND {RETURNING}", number)
+        unlinked = (
+            child
+            for child in map(survey.entry, offsets)
+            if child.line.reason in LOST
+            and (queue.db, child.line.fields["parentKey"]) not in parents
+        )
+        for batch in batches(unlinked, BATCH):
+            for child, reply in zip(
+                batch, destination.mend("link", [*map(_link_of, batch)]), strict=True
+            ):
+                if reply == "gone":
+                    gone[child.line.fields["parentKey"]] = None
+    return [*gone]
+
+
+def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
+    """Return the children that are restored as failed while their parents still wait."""
+    children, gone = [], set(parents_gone_on)
+    for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
+        job = survey.entry(offset).line
+        parent = job.fields["parentKey"]
+        if "finishedOn" not in job.fields and job.reason in LOST and parent not in gone:
+            children.append(FailedChild(survey.targets[queue_of(job)].queue, job.id, parent))
+    return children
+
+
+def _link_of(child: Entry) -> list[bytes]:
+    """Return the arguments of remnants.lua for linking a child to its parent."""
+    job = child.line
+    values = job.id, child.saved_id, job.fields["timestamp"], job.fields["parentKey"]
+    return [*map(to_bytes, (*values, _parent_base(job)))]
+
+
+def _parent_base(job: JobLine) -> str:
+    """Return the key prefix of the parent's queue; the parent's id may have colons."""
+    try:
+        return f"{json.loads(job.fields['parent'])['queueKey']}:"
+    except (KeyError, TypeError, ValueError):
+        return job.fields["parentKey"].rpartition(":")[0] + ":"
+
+
+def lines_of(survey: Survey, kind: type[_L]) -> Iterator[tuple[Destination, list[_L]]]:
+    """Yield the file's lines of a kind other than jobs, in batches for one queue."""
+    lines = (line for line in survey.other_lines() if isinstance(line, kind))
+    for queue, group in groupby(lines, key=queue_of):
+        while batch := [*islice(group, BATCH)]:
+            yield survey.targets[queue], batch
+
+
+def free_keys(survey: Survey, planned: Plan) -> Iterator[tuple[Destination, list[KeyLine]]]:
+    """Yield the metrics, and the deduplication keys of the jobs that are not left out."""
+    for destination, lines in lines_of(survey, KeyLine):
+        keys = []
+        for line in lines:
+            queue = queue_of(line)
+            owner = queue.db, queue.key(line.values[0])
+            if not (line.key.startswith("de:") and owner in planned.left_out):
+                keys.append(survey.renames.apply_to_key(line))
+        yield destination, keys

@@ -1,0 +1,218 @@
+"""Puts the jobs, schedulers and settings of a file back; docs/export.md#restoring."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
+from pathlib import Path
+
+from msgspec import Struct, field
+
+from sturdis.access.bullmq import releases
+from sturdis.access.bullmq.export_format import LISTED, JobLine, SchedulerLine, to_bytes
+from sturdis.access.bullmq.restore import plan, wait_list
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
+from sturdis.access.bullmq.restore.targets import Options
+from sturdis.access.bullmq.restore_file import Saved, queue_of
+from sturdis.access.redis import keyspace
+from sturdis.model.bullmq.queues import Queue
+
+_FINISHED = "state IN ('completed', 'failed')"
+_LISTED = f"state IN {LISTED}"
+
+
+class Restored(Struct):
+    """The result of restoring a file."""
+
+    back: int = 0
+    """The number of jobs restored."""
+    in_use: int = 0
+    """Jobs left out because they exist already, or conflict, or are in a conflict's flow."""
+    before: int = 0
+    """Jobs left out because they may have run: restored before, or never removed."""
+    conflicts: list[Conflict] = field(default_factory=list)
+    """The jobs of `in_use` whose ids other jobs have taken."""
+    in_flows: int = 0
+    """How many of `in_use` are in a flow with a conflicting job."""
+    renamed: list[Conflict] = field(default_factory=list)
+    """The restored jobs that got a new id."""
+    schedulers: int = 0
+    not_paused: list[Queue] = field(default_factory=list)
+    """Queues that were paused in the export, and have been resumed since."""
+    stuck_parents: int = 0
+    """Restored parents that wait for a child which is neither in the file nor on the server."""
+    undone: int = 0
+    """Fixes of `queues repair` that were undone."""
+    duplicates: list[Conflict] = field(default_factory=list)
+    """The jobs of `in_use` whose deduplication ids other jobs have taken."""
+    uncertain: list[Conflict] = field(default_factory=list)
+    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
+    parents_gone_on: list[str] = field(default_factory=list)
+    """The keys of parents that have run or are gone, and do not wait for restored children."""
+    not_undone: list[str] = field(default_factory=list)
+    """Messages about the fixes that could not be undone."""
+    failed_children: list[plan.FailedChild] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, planned: plan.Plan) -> "Restored":
+        """Return the initial result, which counts only the jobs that the plan leaves out."""
+        refused = planned.refused
+        return cls(
+            in_use=planned.present + len(refused) + len(planned.duplicates) + planned.in_flows,
+            before=planned.before,
+            conflicts=refused,
+            in_flows=planned.in_flows,
+            duplicates=[*planned.duplicates],
+            uncertain=planned.uncertain,
+        )
+
+
+def restore(
+    path: Path,
+    saved: Saved,
+    targets: Mapping[Queue, Destination],
+    options: Options,
+    done: Callable[[int], None],
+    *,
+    batch: int = BATCH,
+) -> Restored:
+    """Restore a file without overwriting anything that the server has.
+
+    A waiting job is again behind the one that was ahead of it; if that is done by now, it is next.
+    The server remembers which jobs are back that have not run, so that each is put back once.
+
+    Args:
+        path: The file.
+        saved: What `read` returned for it; the caller decides about its damaged lines and gaps.
+        targets: Where its queues go.
+        options: The user's choices.
+        done: Called after each batch with the number of jobs that are back.
+        batch: Most jobs in one step.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused it.
+    """
+    not_paused = []
+    # first, so that producers cannot take a restored job's id
+    for queue, destination in targets.items():
+        counters = saved.last_ids[queue], saved.last_priorities[queue]
+        if destination.write_settings(*counters, saved.settings.get(queue)):
+            not_paused.append(destination.queue)
+    with surveyed(path, saved, targets, wait_list.SCHEMA) as survey:
+        run = _Run(survey, plan.decide(survey, options), done, batch)
+        run.result.not_paused = not_paused
+        run.write_all()
+        return run.result
+
+
+class _Run:
+    """One restore. It writes dependencies first, so that workers can keep running throughout."""
+
+    def __init__(
+        self, survey: Survey, planned: plan.Plan, done: Callable[[int], None], batch: int
+    ) -> None:
+        self._survey, self._planned, self._done, self._batch = survey, planned, done, batch
+        self._targets = survey.targets
+        self.result = Restored.of(planned)
+
+    def write_all(self) -> None:
+        """Write finished jobs, schedulers, parents, the other jobs, and deduplication keys.
+
+        So a parent finds the results of its children, and is there when a child finishes; a
+        scheduler is there when its job runs; and jobs arrive in the order that workers take.
+        """
+        survey, result = self._survey, self.result
+        self._unlist()
+        self._write(f"{RETURNING} AND {_FINISHED} ORDER BY offset")
+        for destination, schedulers in plan.lines_of(survey, SchedulerLine):
+            result.schedulers += destination.write_schedulers(schedulers)
+        unfinished = f"{RETURNING} AND NOT {_FINISHED}"
+        result.parents_gone_on = plan.link_children(survey)
+        result.failed_children = plan.failed_children(survey, result.parents_gone_on)
+        # Children are saved first. A waiting parent enters its list with the other jobs.
+        for destination, batch in self._batches(f"{unfinished} AND is_parent AND {_LISTED}"):
+            destination.write("stage", batch)
+        self._write(f"{unfinished} AND is_parent AND NOT {_LISTED} ORDER BY offset DESC")
+        self._write_lists(f"{unfinished} AND {_LISTED}")
+        self._write(
+            f"{unfinished} AND NOT is_parent AND NOT {_LISTED} ORDER BY queue, state DESC, score"
+        )
+        # Mark these as settled, so that a later restore does not bring them back once they are
+        # gone.
+        settled = "verdict = 'duplicate' OR (verdict = 'present' AND is_parent AND NOT is_doubted)"
+        for destination, batch in self._batches(settled):
+            destination.write("note", batch)
+        for destination, keys in plan.free_keys(survey, self._planned):
+            destination.write_keys(keys)
+        parents = survey.offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
+        result.stuck_parents = sum(self._is_stuck(survey.entry(offset).line) for offset in parents)
+
+    def _unlist(self) -> None:
+        """Remove the ids that a deletion left in lists, the nearest to the tail first."""
+        for number, destination in enumerate(self._targets.values()):
+            dangling = "queue = ? AND verdict = 'back' AND list IS NOT NULL ORDER BY position DESC"
+            rows = self._survey.rows("id, CAST(list AS BLOB)", dangling, number)
+            while batch := [*islice(rows, self._batch)]:
+                destination.mend("unlist", batch)
+
+    def _write_lists(self, condition: str) -> None:
+        survey = self._survey
+        for number, (queue, destination) in enumerate(self._targets.items()):
+            offsets = survey.offsets(f"queue = ? AND {condition}", number)
+            while batch := [
+                (offset, survey.entry(offset)) for offset in islice(offsets, self._batch)
+            ]:
+                self.result.in_use += len(batch) - wait_list.record(survey.database, number, batch)
+            has_priorities = queue in survey.saved.in_turn and destination.release in (
+                releases.BULL,
+                3,
+            )
+            lists = wait_list.WaitList(
+                survey.database, destination, survey.entry, self._tell, self._batch
+            )
+            lists.restore(number, may_merge=not has_priorities)
+
+    def _is_stuck(self, parent: JobLine) -> bool:
+        destination = self._targets[queue_of(parent)]
+        awaited = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
+        children = iter(map(to_bytes, parent.dependencies))
+        with keyspace.selected(destination.link, destination.queue.db):
+            while batch := [*islice(children, 5 * BATCH)]:
+                exists = destination.link.call_all([("EXISTS", child) for child in batch])
+                gone = [child for child, count in zip(batch, exists, strict=True) if count == 0]
+                if gone and 1 in destination.link.call_all(
+                    [("SISMEMBER", awaited, child) for child in gone]
+                ):
+                    return True
+        return False
+
+    def _batches(self, condition: str) -> Iterator[tuple[Destination, list[Entry]]]:
+        entries = map(self._survey.entry, self._survey.offsets(condition))
+        for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
+            destination = self._targets[queue]
+            for batch in batches(group, self._batch, destination.batch_bytes):
+                yield destination, batch
+
+    def _write(self, condition: str) -> None:
+        for destination, batch in self._batches(condition):
+            self._tell(batch, destination.write("search", batch))
+
+    def _tell(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
+        for entry, verdict in zip(entries, verdicts, strict=True):
+            self._count(entry, verdict)
+        self._done(self.result.back)
+
+    def _count(self, entry: Entry, verdict: str) -> None:
+        job, result = entry.line, self.result
+        if verdict == "back":
+            result.back += 1
+            if job.id != entry.saved_id:
+                result.renamed.append(Conflict(queue_of(job), entry.saved_id, job.id, job.state))
+        elif verdict == "before":
+            result.before += 1
+        else:
+            result.in_use += 1
+            if verdict == "conflict":
+                result.conflicts.append(Conflict.of(job))
+            elif verdict == "duplicate":
+                result.duplicates.append(Conflict.of(job))

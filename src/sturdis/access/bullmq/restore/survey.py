@@ -1,0 +1,303 @@
+"""Compares each job of a file with the server, and changes nothing.
+
+The verdicts are kept in a table on disk, from which the plan is counted and the restore is written.
+"""
+
+import re
+import sqlite3
+from array import array
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import Any, BinaryIO, Literal
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.export_format import (
+    LISTED,
+    ORPHANED,
+    SCORED,
+    STAYS_IN_QUEUE,
+    WHOLE,
+    JobLine,
+    QueuePart,
+    to_bytes,
+)
+from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.bullmq.restore import evidence
+from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
+from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.access.bullmq.restore_file import Saved, queue_of
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import ask
+from sturdis.model.bullmq.queues import FINISHED, Queue
+
+Verdict = Literal[
+    "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"
+]  # fmt: skip
+"""The verdict on a saved job.
+
+- `back`: it is missing, and will be restored.
+- `staged`, `unplaced`: its keys exist, and it will be put back into its state.
+- `present`: the server has it.
+- `before`: it may have run since it was saved.
+- `conflict`, `duplicate`: another job has its id, or its deduplication id.
+- `kept`: it was saved, but not removed.
+- `uncertain`: the file says `kept`, but it is gone for an unknown reason.
+"""
+
+_ON_FAILURE = re.compile(r'"(fpof|cpof|idof|rdof)":true')
+
+RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
+
+_SCHEMA = """
+CREATE TABLE jobs (
+  offset INTEGER PRIMARY KEY, queue, id, timestamp, state, score, is_parent, is_child, verdict,
+  is_doubted, is_renamed, details, list, position
+);
+CREATE INDEX ids ON jobs (queue, id);
+"""
+"""The columns that need explaining.
+
+- `is_doubted`: the file or the server says that the job may never have been removed.
+- `details`: the rest of the `unscored` verdict from jobs.lua.
+- `list`, `position`: the list that holds the job's id, and the index from its head.
+"""
+
+_LISTS = ("active", "wait", "paused", "active")
+"""The lists to search for job ids, in order.
+
+A stalled job goes from `active` to `wait`, and Bull moves a job to `active` before it changes its
+hash. With `active` first and last, a job that is in any list is seen.
+"""
+
+
+@contextmanager
+def surveyed(
+    path: Path, saved: Saved, targets: Mapping[Queue, Destination], schema: str = ""
+) -> Iterator["Survey"]:
+    """Yield the verdicts on the jobs of a file; `schema` has further tables for its database.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused it.
+        OutputError: `output.file`: there is no room for the table.
+    """
+    with spill(_SCHEMA + schema) as database, restore_file.opened(path) as file:
+        survey = Survey(database, file, path, saved, targets)
+        survey.take()
+        yield survey
+
+
+def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple[int, Verdict]]:
+    """Yield the file offset and verdict of each exported job of the queues in `targets`.
+
+    They come in file order, after all were checked on the server. Errors as for `surveyed`.
+    """
+    with surveyed(path, Saved(), targets) as survey:
+        yield from survey.rows("offset, verdict", "1 ORDER BY offset")
+
+
+class Survey:
+    """The jobs of a file with their verdicts. Conditions and columns are SQL about the table."""
+
+    def __init__(
+        self,
+        database: sqlite3.Connection,
+        file: BinaryIO,
+        path: Path,
+        saved: Saved,
+        targets: Mapping[Queue, Destination],
+    ) -> None:
+        self.database, self._file = database, file
+        self.path, self.saved, self.targets = path, saved, targets
+        self.queues = [*targets]
+        """The queues, indexed by their numbers in the table."""
+        self._others = array("q")
+        """The offsets of the lines that are not jobs."""
+        self.renames = Renames()
+        """The new ids by which `entry` refers to parents, children and the job ahead."""
+
+    def rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
+        """Yield the columns of the jobs that meet a condition."""
+        return self.database.execute(f"SELECT {columns} FROM jobs WHERE {condition}", values)  # noqa: S608
+
+    def offsets(self, condition: str, *values: object) -> Iterator[int]:
+        """Yield the offsets in the file of the jobs that meet a condition."""
+        return (offset for (offset,) in self.rows("offset", condition, *values))
+
+    def update(
+        self, changes: str, condition: str, rows: Iterable[Sequence[object]] = ((),)
+    ) -> None:
+        """Change the jobs that meet a condition, once for each row of values."""
+        self.database.executemany(f"UPDATE jobs SET {changes} WHERE {condition}", rows)  # noqa: S608
+
+    def job(self, offset: int) -> JobLine:
+        """Return a job as the file has it."""
+        return restore_file.job_at(self._file, offset, self.path)
+
+    def other_lines(self) -> Iterator[QueuePart]:
+        """Yield the lines about the chosen queues that are not jobs."""
+        return (
+            restore_file.line_at(self._file, offset, self.path, QueuePart)
+            for offset in self._others
+        )
+
+    def entry(self, offset: int) -> Entry:
+        """Return a job as it is to be written."""
+        columns = "verdict, is_renamed, is_doubted, details"
+        ((verdict, is_renamed, is_doubted, details),) = self.rows(columns, "offset = ?", offset)
+        saved = self.job(offset)
+        job, stamp = self.renames.apply(saved), ""
+        job = replace(job, id=Conflict.of(saved).new_id if is_renamed else saved.id)
+        if verdict == "unplaced":
+            job, stamp = _in_live_state(job, details) or job, details.split()[0]
+        return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
+
+    def take(self) -> None:
+        """Compare all jobs with the server, and fill the table with their verdicts.
+
+        Lists are read last, so a job that was in a list is either found there or has run by then.
+        """
+        numbers = {queue: number for number, queue in enumerate(self.queues)}
+        for queue, group in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
+            self._inspect(numbers[queue], group)
+        for number, destination in enumerate(self.targets.values()):
+            if any(self.rows("1", "queue = ? LIMIT 1", number)):
+                self._find_unplaced(number, are_lists_whole=self._walk_lists(number, destination))
+                self._resolve_doubts(number, destination)
+        self._resolve_repeats()
+
+    def _jobs(self) -> Iterator[tuple[int, JobLine]]:
+        for offset, line in restore_file.lines(self.path):
+            if queue_of(line) not in self.targets:
+                continue
+            if isinstance(line, JobLine):
+                yield offset, line
+            else:
+                self._others.append(offset)
+
+    def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
+        queue, offsets = self.queues[number], list[int]()
+        destination = self.targets[queue]
+
+        def entries() -> Iterator[Entry]:
+            for offset, job in jobs:
+                offsets.append(offset)
+                yield Entry(job, job.id)
+
+        for batch in batches(entries(), 2 * BATCH, destination.batch_bytes):
+            replies = [*destination.inspect(batch)]
+            if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
+                for index in renamed:
+                    job = batch[index].line
+                    batch[index] = Entry(replace(job, id=Conflict.of(job).new_id), job.id)
+                for index, reply in zip(
+                    renamed, destination.inspect([batch[index] for index in renamed]), strict=True
+                ):
+                    replies[index] = reply
+            rows = [
+                self._row(number, *values) for values in zip(offsets, batch, replies, strict=True)
+            ]
+            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 12}NULL, NULL)", rows)  # noqa: S608
+            offsets.clear()
+
+    def _row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
+        job, queue = entry.line, self.queues[number]
+        verdict, _space, details = reply.partition(" ")
+        is_kept = offset < self.saved.kept_at.get((queue, to_bytes(entry.saved_id)), 0)
+        is_doubted = is_kept or verdict == "unmarked"
+        if is_kept and verdict not in ("back", "unmarked", "staged", "unscored"):
+            verdict = "kept"
+        elif job.reason in STAYS_IN_QUEUE and not self.targets[queue].again:
+            # It never left its queue, so unless it is in no state, it would run twice.
+            verdict = verdict if verdict in ("staged", "unscored") else "before"
+        # After `remove`, the children of a waiting parent are still there.
+        is_parent = bool(job.dependencies) and (job.reason == WHOLE or job.state not in LISTED)
+        # A parent keeps waiting for a failed child, unless an option of the child says otherwise.
+        is_blocking = job.state == "failed" and not _ON_FAILURE.search(job.fields.get("parent", ""))
+        is_child = "parentKey" in job.fields and (is_blocking or "finishedOn" not in job.fields)
+        score = float(job.place) if job.state in SCORED else None
+        return (
+            offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
+            is_parent and job.state not in FINISHED, is_child, verdict, is_doubted,
+            job.id != entry.saved_id, details,
+        )  # fmt: skip
+
+    def _walk_lists(self, number: int, destination: Destination) -> bool:
+        """Record which list holds each id, and return whether all lists were read completely."""
+        paused = [
+            ("EXISTS", destination.queue.key("paused"))
+        ]  # pausing renames `wait`, until BullMQ 6
+        with keyspace.selected(destination.link, destination.queue.db):
+            before, is_complete = ask(destination.link, paused), True
+            for name in _LISTS:
+                walk = ListWalk(destination.link, destination.queue.key(name))
+                ids = enumerate(job for page in walk for job in page)
+                rows = ((name, position, number, job) for position, job in ids)
+                self.update("list = ?, position = ?", "queue = ? AND id = ?", rows)
+                is_complete &= walk.is_complete
+            return is_complete and before == ask(destination.link, paused)
+
+    def _find_unplaced(self, number: int, *, are_lists_whole: bool) -> None:
+        unscored = f"queue = {number} AND verdict = 'unscored'"
+        if are_lists_whole:
+            for offset, details in self.rows("offset, details", f"{unscored} AND list IS NULL"):
+                if job := _in_live_state(self.job(offset), details):
+                    changes = "verdict = 'unplaced', state = ?, is_child = is_child AND ?"
+                    self.update(
+                        changes, "offset = ?", [(job.state, job.state not in FINISHED, offset)]
+                    )
+        self.update("verdict = CASE WHEN is_doubted THEN 'kept' ELSE 'present' END", unscored)
+        # After an interrupted restore, `queues repair` may have put staged jobs into a list.
+        self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
+
+    def _resolve_doubts(self, number: int, destination: Destination) -> None:
+        """Decide about the jobs that are gone, although they were not recorded as removed."""
+        gone = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
+        doubted = [*self.rows("offset, verdict, list", gone, number)]
+        if not doubted or destination.again:
+            return
+        witness = evidence.Witness(destination)
+        for offset, verdict, listed in doubted:
+            job = self.job(offset)
+            is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
+            was_deleted = listed in ("wait", "paused") or witness.was_deleted(job)
+            if was_deleted:
+                decided = "back"
+            elif not is_kept:
+                decided = "before"
+            else:  # a server that knows the file would have recorded the removal too
+                decided = "uncertain" if was_deleted is None and verdict == "back" else "kept"
+            self.update("verdict = ?", "offset = ?", [(decided, offset)])
+
+    def _resolve_repeats(self) -> None:
+        """In concatenated files, restore a job once. Another job with its id is a conflict."""
+        earlier = (
+            "SELECT 1 FROM jobs AS other WHERE other.queue = jobs.queue AND other.id = jobs.id"
+            " AND other.offset < jobs.offset"
+        )
+        # A job that was kept in one state may have been saved again, and removed from another.
+        later = f"{earlier.replace('<', '>')} AND NOT other.is_doubted"
+        self.update("verdict = 'kept'", f"is_doubted AND EXISTS ({later})")
+        wanted = "verdict IN ('back', 'staged', 'unplaced', 'conflict')"
+        same_job = f"{earlier} AND other.timestamp = jobs.timestamp AND other.{wanted}"
+        self.update("verdict = 'present'", f"{wanted} AND EXISTS ({same_job})")
+        other_job = f"{earlier} AND other.verdict = 'back'"
+        self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other_job})")
+
+
+def _in_live_state(job: JobLine, details: str) -> JobLine | None:
+    """Infer the state of an orphaned job from its hash. Return None to leave it alone."""
+    stamp, is_locked, is_completed = details.split()
+    started, finished, _placed = stamp.split("/")
+    has_run_since = started != job.fields.get("processedOn", "")
+    if job.state == ORPHANED or (has_run_since and is_locked == "1"):
+        return None
+    if finished and (job.state not in FINISHED or finished != job.fields.get("finishedOn")):
+        return replace(job, state="completed" if is_completed == "1" else "failed", place=finished)
+    if not finished and has_run_since and job.state in FINISHED:  # it was retried
+        return replace(job, state="waiting", place="")
+    return job

@@ -1,0 +1,104 @@
+"""Chooses the destination and the BullMQ version for each queue of a file."""
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import history, queues, releases
+from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.bullmq.restore_file import Saved
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import UsageError
+from sturdis.model.bullmq.queues import Queue
+
+
+class Options(Struct, frozen=True):
+    """The user's choices for a plan or a restore."""
+
+    again: bool = False
+    """Restore also the jobs that may have run since they were saved."""
+    release: int = 0
+    """The BullMQ major version; 0 takes it from the live queue or the file."""
+    new_ids: bool = False
+    """Restore also the jobs whose custom ids or deduplication ids other jobs have."""
+    source_db: int | None = None
+    """Restore the queues of this database alone."""
+
+
+def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
+    """Map each saved queue to its destination: its own database, unless the target names one.
+
+    With `source_db`, the queues of all other databases are left out.
+
+    Raises:
+        UsageError: `usage`: several databases would be mixed in one, or the file lacks `source_db`.
+    """
+    chosen = [queue for queue in saved.releases if source_db in (None, queue.db or 0)]
+    numbers = ", ".join(map(str, sorted({queue.db or 0 for queue in saved.releases})))
+    if source_db is not None and not chosen:
+        raise UsageError(
+            "usage",
+            f"the file has no queue of database {source_db}",
+            why=f"its databases are: {numbers}",
+            do="name one of those with --source-db",
+        )
+    if not ((link.is_of_db or link.db) and (saved.databases or source_db is not None)):
+        return {queue: queue for queue in chosen}
+    if len({queue.db for queue in chosen}) > 1:
+        raise UsageError(
+            "usage",
+            f"the file has queues of several databases, and the target names database {link.db}",
+            why=f"those of the databases {numbers} would be mixed",
+            do="leave the database out of the target, or choose one with --source-db N",
+        )
+    return {queue: Queue(queue.prefix, queue.name) for queue in chosen}
+
+
+def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Destination]:
+    """Return the destinations, once each is known to be usable.
+
+    Raises:
+        UsageError: `usage`: a queue is of an unknown release; as for `destinations`.
+        TargetError: `target.not_allowed`: the server refused it.
+        FormatError: `format.newer`, of a queue's record of removed jobs.
+    """
+    by_source = {}
+    for source, queue in destinations(masters.entry, saved, options.source_db).items():
+        link = masters.link_of(queue)
+        with keyspace.selected(link, queue.db):
+            history.require_readable(link, queue)
+            major = _release(link, queue, source, saved, options.release)
+        by_source[source] = Destination(link, queue, major, options.again, options.new_ids)
+        by_source[source].wait_list()
+    return by_source
+
+
+def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) -> int:
+    """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
+    snapshots = queues.look(link, [queue])
+    known = (
+        releases.release_of(link, queue)
+        if snapshots and snapshots[0].major
+        else saved.releases[source]
+    )
+    release = asked or known
+    if release > releases.NEWEST:
+        raise UsageError(
+            "usage",
+            f"the jobs of {queue} are of BullMQ {release}, which Sturdis does not restore",
+            why=f"it knows the keys of Bull and of BullMQ 3 to {releases.NEWEST}",
+            do="upgrade Sturdis, and run the command again",
+        )
+    if release:
+        return release
+    if source in saved.in_turn:
+        raise releases.unknown_release(
+            queue, "each keeps the order of jobs with a priority elsewhere"
+        )
+    was_paused = source in saved.settings and saved.settings[source].is_paused
+    if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
+        return 5 if saved.jobs[source, "paused"] else 6  # BullMQ 6 leaves paused jobs in `wait`
+    if (snapshots and snapshots[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
+        why = "some would lose what is put back in a paused queue when it is resumed"
+        raise releases.unknown_release(queue, why)
+    return 0

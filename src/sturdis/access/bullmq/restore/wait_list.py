@@ -1,0 +1,256 @@
+"""Puts saved jobs back into their places in a wait list, in time linear in its length.
+
+Each job names the job that was ahead of it. Consecutive saved jobs form a run, and the id ahead of
+its first job is the run's anchor. If the anchor has left the list, the run goes to the front.
+
+Many jobs are merged instead of inserted one by one: their keys are written first ("staged"), and
+then the list is replaced by a copy that includes their ids.
+"""
+
+import secrets
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from sturdis.access.bullmq.export_format import to_bytes, to_text
+from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.bullmq.restore.destination import Action, Destination, Entry, batches
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import ask
+from sturdis.model.replies import Reply, count, strings
+
+SCHEMA = """
+CREATE TABLE saved (queue, id, ahead, mark, offset, PRIMARY KEY (queue, id)) WITHOUT ROWID;
+CREATE INDEX followers ON saved (queue, ahead);
+CREATE TABLE runs (offset INTEGER PRIMARY KEY, id, mark, anchor, run, step, position, token);
+CREATE INDEX anchors ON runs (anchor, run, step);
+CREATE TABLE copied (at INTEGER PRIMARY KEY, id);
+"""
+"""`runs` holds the current queue's jobs, and `copied` the live entries in a merge's copy.
+
+`position` is the anchor's index from the head, `token` names the merge that took the job, and `at`
+is an entry's index in the copy.
+"""
+
+_RESOLVE = """
+WITH RECURSIVE chain (offset, id, mark, anchor, run, step) AS (
+  SELECT offset, id, mark, ahead, offset, 0 FROM saved AS job WHERE queue = ?1
+    AND NOT EXISTS (SELECT 1 FROM saved WHERE queue = ?1 AND id = job.ahead)
+  UNION ALL
+  SELECT job.offset, job.id, job.mark, anchor, run, step + 1
+    FROM chain JOIN saved AS job INDEXED BY followers ON job.queue = ?1 AND job.ahead = chain.id
+) INSERT INTO runs SELECT *, NULL, NULL FROM chain
+"""
+_ADD_CYCLES = """
+INSERT OR IGNORE INTO runs SELECT offset, id, mark, x'', offset, 0, NULL, NULL
+  FROM saved WHERE queue = ?
+"""
+_RUNS_LAST_FIRST = "ORDER BY run DESC, step DESC"
+_LAST_FIRST = "ORDER BY position IS NULL, position, run DESC, step DESC"
+
+COMPARISONS = 100_000
+"""The most list entries that one script call may search, about 3 ms. Beyond it, merge."""
+
+MERGES = 3
+"""Attempts at a merge, before each job is inserted by a search."""
+
+STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
+
+COMPARED_AT_ONCE = 400
+"""Entries at the list's tail that one merge step checks for having been taken by workers."""
+
+Tell = Callable[[Sequence[Entry], Sequence[str]], None]
+"""A progress callback that receives each batch with its verdicts."""
+
+
+def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, Entry]]) -> int:
+    """Record jobs and their offsets for `WaitList.restore`. Return how many were new."""
+    rows = [
+        (queue, to_bytes(entry.line.id), to_bytes(entry.line.place), entry.mark, offset)
+        for offset, entry in jobs
+    ]
+    return database.executemany("INSERT OR IGNORE INTO saved VALUES (?, ?, ?, ?, ?)", rows).rowcount
+
+
+class WaitList:
+    """Restores the recorded jobs of one queue. After each step the list is valid and in order.
+
+    Args:
+        database: An SQLite database with `SCHEMA`.
+        to: The destination queue.
+        load: Returns the job at an offset of the file.
+        tell: Called with each batch once it is in the list.
+        batch: The most jobs in one step.
+    """
+
+    def __init__(
+        self,
+        database: sqlite3.Connection,
+        to: Destination,
+        load: Callable[[int], Entry],
+        tell: Tell,
+        batch: int,
+    ) -> None:
+        self._database, self._to, self._load, self._tell = database, to, load, tell
+        self._batch = batch
+
+    def restore(self, queue: int, *, may_merge: bool) -> None:
+        """Restore the jobs that were recorded for a queue's number."""
+        self._database.execute("DELETE FROM runs")
+        self._database.execute(_RESOLVE, (queue,))
+        if not self._database.execute(_ADD_CYCLES, (queue,)).rowcount and not self._count("1"):
+            return
+        length = self._locate_anchors()
+        if not length:  # workers can begin at once, in the right order
+            self._write("head", "1 ORDER BY run, step", self._batch)
+            return
+        searches = self._count("position IS NOT NULL")
+        # Workers take whatever is at the tail, so the jobs have to arrive in a single step.
+        is_one_step = self._count("1") <= self._batch and searches * length <= COMPARISONS
+        if is_one_step or not (may_merge and self._stage_and_merge()):
+            at_once = max(1, min(self._batch, COMPARISONS // length)) if searches else self._batch
+            self._write("search", f"1 {_LAST_FIRST}", self._batch if is_one_step else at_once)
+
+    def _locate_anchors(self) -> int:
+        """Record where the anchors are, and return the length of the list."""
+        link, key, position = self._to.link, self._to.wait_list(), 0
+        with keyspace.selected(link, self._to.queue.db):
+            if not self._count("anchor != x''"):
+                return count(ask(link, [("LLEN", key)])[0])
+            for page in ListWalk(link, key):
+                rows = enumerate(page, start=position)
+                self._database.executemany("UPDATE runs SET position = ? WHERE anchor = ?", rows)
+                position += len(page)
+        return position
+
+    def _count(self, condition: str) -> int:
+        query = f"SELECT count(*) FROM runs WHERE {condition}"  # noqa: S608  our own conditions
+        return int(self._database.execute(query).fetchone()[0])
+
+    def _batches(self, condition: str, most: int) -> Iterator[list[Entry]]:
+        query = f"SELECT offset, anchor, position FROM runs WHERE {condition}"  # noqa: S608
+
+        def entries() -> Iterator[Entry]:
+            for offset, anchor, position in self._database.execute(query):
+                entry = self._load(offset)
+                entry.line.place = "" if position is None else to_text(anchor)
+                yield entry
+
+        return batches(entries(), most, self._to.batch_bytes)
+
+    def _write(self, action: Action, condition: str, most: int) -> None:
+        for batch in self._batches(condition, most):
+            self._tell(batch, self._to.write(action, batch))
+
+    def _stage_and_merge(self) -> bool:
+        """Stage the jobs, merge them into the list, and return whether that succeeded."""
+        refused = []
+        for batch in self._batches("1", self._batch):
+            for entry, verdict in zip(batch, self._to.write("stage", batch), strict=True):
+                if verdict != "back":
+                    self._tell([entry], [verdict])
+                    refused.append((to_bytes(entry.line.id),))
+            self._tell((), ())
+        self._database.executemany("DELETE FROM runs WHERE id = ?", refused)
+        for _attempt in range(MERGES):
+            if _Merge(self._database, self._to).run():
+                for batch in self._batches("1", self._batch):
+                    self._tell(batch, ["back"] * len(batch))
+                return True
+        return False
+
+
+class _Merge:
+    """One attempt to replace the wait list by a copy that has the staged jobs too: merge.lua."""
+
+    def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
+        self._database, self._to, self._token = database, to, secrets.token_hex(6)
+        self._head = self._end = 0
+        """The indexes of the copy's ends. The head goes negative as entries are prepended."""
+        self._live = self._tombstones = 0
+        """How many entries of the copy come from the live list, and how many are tombstones."""
+
+    def run(self) -> bool:
+        """Return whether the list was replaced."""
+        self._database.execute("DELETE FROM copied")
+        return self._copy() and self._replace()
+
+    def _copy(self) -> bool:
+        staged: list[bytes] = []
+        entries: list[bytes] = []
+        live: list[tuple[int, bytes]] = []
+        for job, mark in self._entries():
+            if mark is None:
+                live.append((self._end + len(entries), job))
+            else:
+                staged += (job, mark)
+            entries.append(job)
+            if len(staged) >= 2 * STAGED_AT_ONCE or len(entries) >= ENTRIES_AT_ONCE:
+                if not self._append(staged, entries, live):
+                    return False
+                staged, entries, live = [], [], []
+        return self._append(staged, entries, live)
+
+    def _entries(self) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the new list's ids from head to tail, each with `Entry.mark` if it is staged."""
+        execute, token = self._database.execute, self._token
+        untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
+        key = self._to.wait_list()
+        pages = iter(ListWalk(self._to.link, key))
+        while (page := self._next_page(pages)) is not None:
+            for anchor in page:
+                has_followers = False
+                for row in execute(f"{untaken} AND anchor = ? {_RUNS_LAST_FIRST}", (token, anchor)):
+                    has_followers = True
+                    yield row
+                if has_followers:
+                    execute("UPDATE runs SET token = ? WHERE anchor = ?", (token, anchor))
+                yield anchor, None
+        yield from execute(f"{untaken} {_LAST_FIRST}", (token,))
+
+    def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
+        with keyspace.selected(self._to.link, self._to.queue.db):  # each script selects anew
+            return next(pages, None)
+
+    def _append(
+        self, staged: Sequence[bytes], entries: Sequence[bytes], live: Sequence[tuple[int, bytes]]
+    ) -> bool:
+        match self._step("append", len(staged) // 2, *staged, *entries):
+            case (b"more", int(dropped), _pushed):
+                self._end += len(entries)
+                self._tombstones += dropped
+                self._note(live)
+                return True
+        return False
+
+    def _replace(self) -> bool:
+        execute = self._database.execute
+        last = "SELECT id, at FROM copied ORDER BY at DESC LIMIT ?"
+        # Bounded, since producers that are faster than these steps would keep it going for ever.
+        for _step in range(100 + self._live // COMPARED_AT_ONCE):
+            (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
+            tail = execute(last, (COMPARED_AT_ONCE,)).fetchall()
+            pairs = [value for job, index in reversed(tail) for value in (job, index - self._head)]
+            match self._step("replace", self._tombstones, self._live, first, *pairs):
+                case (b"more", int(taken), pushed):
+                    gone = [(index,) for _job, index in tail[:taken]]
+                    self._database.executemany("DELETE FROM copied WHERE at = ?", gone)
+                    self._live -= taken
+                    self._tombstones += taken
+                    pushed_entries = [
+                        (self._head - distance, job)
+                        for distance, job in enumerate(strings(pushed), start=1)
+                    ]
+                    self._head -= len(pushed_entries)
+                    self._note(pushed_entries)
+                case reply:
+                    return reply == (b"done",)
+        return False
+
+    def _note(self, live: Sequence[tuple[int, bytes]]) -> None:
+        self._database.executemany("INSERT INTO copied VALUES (?, ?)", live)
+        self._live += len(live)
+
+    def _step(self, action: str, *arguments: bytes | int) -> Reply:
+        return self._to.run(
+            "restore_merge", action, self._token, self._end - self._head, *arguments
+        )

@@ -1,0 +1,293 @@
+"""Reads an export file: its contents, its bad lines, and whether it is complete."""
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, TypeVar
+
+from msgspec import Struct, field
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import (
+    FIX,
+    LINE_LIMIT,
+    LISTED,
+    WHOLE,
+    BadLineError,
+    End,
+    FixLine,
+    Header,
+    JobLine,
+    KeptLine,
+    Line,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.errors import UsageError
+from sturdis.model.bullmq.keys import Numbers
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text.invocation import sturdis
+
+_L = TypeVar("_L")
+
+CHUNK = 1 << 20
+
+CAUSES_KEPT = 100
+"""The most bad lines whose causes are recorded."""
+
+PRIORITY_UNIT = 1 << 32
+"""Scores in `prioritized` are the priority times this, plus the counter `pc`."""
+
+
+class KeptJobs(Struct, frozen=True):
+    """A line that names jobs which were saved, but then not removed."""
+
+    queue: Queue
+    state: str
+    ids: frozenset[bytes]
+
+
+class Saved(Struct):
+    """A summary of an export file. A queue's `db` is None for database 0, or if not recorded."""
+
+    jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
+    """The number of jobs to restore, by queue and state."""
+    kept: set[tuple[Queue, bytes]] = field(default_factory=set)
+    """Jobs that were saved but not removed, so a worker may have run them since."""
+    releases: dict[Queue, int] = field(default_factory=dict)
+    """Each queue's BullMQ major version; 0 if unknown."""
+    in_turn: set[Queue] = field(default_factory=set)
+    """Queues with waiting jobs that have a priority: BullMQ 3 keeps their order elsewhere."""
+    damaged: list[int] = field(default_factory=list)
+    """Numbers of lines that cannot be read."""
+    is_cut: bool = False
+    """Whether the last line is truncated, as after a full disk."""
+    causes: dict[int, str] = field(default_factory=dict)
+    """Why a line cannot be read, by line number, for the first `CAUSES_KEPT` bad lines."""
+    gaps: list[str] = field(default_factory=list)
+    """Messages on why a file of `queues export` is incomplete."""
+    servers: set[str] = field(default_factory=set)
+    databases: set[int] = field(default_factory=set)
+    """The source databases; empty if not recorded, as in files of Sturdis 109b777."""
+    reasons: set[str] = field(default_factory=set)
+    """The `reason` values of its lines: the commands that wrote it."""
+    started: str = ""
+    """When `queues export` began."""
+    settings: dict[Queue, QueueLine] = field(default_factory=dict)
+    schedulers: int = 0
+    last_ids: Counter[Queue] = field(default_factory=Counter)
+    """The highest id that a queue's counter has handed out."""
+    last_priorities: Counter[Queue] = field(default_factory=Counter)
+    """The highest value of a queue's `pc` counter, which orders jobs of equal priority."""
+    fixes: int = 0
+    """Changes by `queues repair`, other than deleted jobs."""
+    unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
+    """The action and id of fixes that were saved, but then not made."""
+    kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
+    """For each job in `kept`, the offset of its `KeptLine`. It may be saved again later."""
+
+
+def database_of(line: QueuePart) -> int | None:
+    """Return the source database of a line; None if the file does not record it."""
+    if line.reason == WHOLE:
+        return line.db
+    if line.source is None or line.source.db is None:
+        return None
+    return line.source.db if line.db is None else line.db
+
+
+def queue_of(line: QueuePart) -> Queue:
+    """Return the queue of a line, with `db` None for database 0, as in the keys of `Saved`."""
+    db = database_of(line)
+    return Queue(line.prefix, line.queue, line.db if db is None else db or None)
+
+
+def priority_of(job: JobLine) -> int:
+    """Return a job's priority; 0 if it has none."""
+    value = job.fields.get("priority", "")
+    return int(value[:9]) if value.isascii() and value.isdigit() else 0
+
+
+def read(path: Path) -> Saved:
+    """Read and validate a file, and return its summary.
+
+    Raises:
+        UsageError: `usage`: the file cannot be read, or has nothing to restore.
+        FormatError: `format.newer`: any of its lines has a newer format.
+    """
+    saved, exports = Saved(), _Exports()
+    with opened(path) as file:
+        for number, (offset, content) in enumerate(_raw_lines(file), start=1):
+            try:
+                if line := _decode(content, path):
+                    exports.add(line)
+                    _add(saved, line, offset)
+            except BadLineError as error:
+                if isinstance(content, bytes) and not content.endswith(b"\n"):
+                    saved.is_cut = True
+                else:
+                    saved.damaged.append(number)
+                if len(saved.causes) < CAUSES_KEPT:
+                    saved.causes[number] = str(error)
+    saved.gaps = [*exports.gaps()]
+    if not (saved.releases or (exports.ends and not saved.causes)):
+        causes = (f"line {number}: {cause}" for number, cause in saved.causes.items())
+        raise _unusable(f"{path} has no saved jobs", next(causes, "it is empty, or cut off"))
+    return saved
+
+
+def _add(saved: Saved, line: Line, offset: int) -> None:
+    if isinstance(line, Header):
+        saved.servers.add(line.source.server)
+        saved.started = line.started
+    if not isinstance(line, QueuePart):
+        return
+    queue = queue_of(line)
+    saved.releases.setdefault(queue, 0)
+    saved.reasons.add(line.reason)
+    if line.source:
+        saved.servers.add(line.source.server)
+    if (db := database_of(line)) is not None:
+        saved.databases.add(db)
+    match line:
+        case JobLine():
+            _add_job(saved, queue, line)
+        case FixLine():
+            saved.fixes += 1
+            saved.releases[queue] = line.major
+        case KeptLine():
+            _add_kept(saved, queue, line, offset)
+        case QueueLine():
+            saved.settings[queue], saved.releases[queue] = line, line.major
+            saved.last_ids[queue] = max(saved.last_ids[queue], line.last_id)
+        case SchedulerLine():
+            saved.schedulers += 1
+
+
+def _add_kept(saved: Saved, queue: Queue, line: KeptLine, offset: int) -> None:
+    kind, _space, action = line.state.partition(" ")
+    if kind == FIX:
+        saved.fixes -= len(line.kept)
+        saved.unmade |= {(queue, action, name) for name in line.kept}
+        return
+    unchanged = KeptJobs(queue, line.state, frozenset(map(to_bytes, line.kept)))
+    saved.jobs[queue, unchanged.state] -= len(unchanged.ids)
+    saved.kept |= {(queue, job) for job in unchanged.ids}
+    saved.kept_at |= {(queue, job): offset for job in unchanged.ids}
+
+
+def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
+    saved.jobs[queue, job.state] += 1
+    saved.releases[queue] = job.major or job.release or 0
+    if job.state in LISTED and priority_of(job):
+        saved.in_turn.add(queue)
+    if job.id.isdigit():
+        saved.last_ids[queue] = max(saved.last_ids[queue], Numbers.of([to_bytes(job.id)]).given)
+    if job.state == "prioritized" and not job.place.endswith("inf"):
+        counter = int(float(job.place)) % PRIORITY_UNIT
+        saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
+
+
+class _Exports:
+    """Checks each whole export in a file against its last line; `cat` may have joined several."""
+
+    def __init__(self) -> None:
+        self.ends: dict[str, End] = {}
+        self._lines: Counter[str] = Counter()
+
+    def add(self, line: Line) -> None:
+        if isinstance(line, End):
+            self.ends[line.file] = line
+        elif line.reason == WHOLE:
+            self._lines[line.file] += not isinstance(line, Header)
+
+    def gaps(self) -> Iterator[str]:
+        for name in {**self._lines, **self.ends}:
+            if (end := self.ends.get(name)) is None:
+                yield "its last line is missing: the export was interrupted, or the file cut off"
+                continue
+            if self._lines[name] < end.lines:
+                yield f"it has {self._lines[name]:,} of the {end.lines:,} lines that were written"
+            yield from end.gaps
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[BinaryIO]:
+    """Open a file that is read several times.
+
+    Raises:
+        UsageError: `usage`: it cannot be read, or is a pipe.
+    """
+    try:
+        file = path.open("rb")
+    except OSError as error:
+        raise _unusable(f"{path} cannot be read", error.strerror or str(error)) from error
+    with file:
+        if not file.seekable():
+            raise _unusable(f"{path} cannot be read", "it is a pipe, and is checked before its use")
+        yield file
+
+
+def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
+    """Yield the valid lines about queues with their offsets; errors as for `read`."""
+    with opened(path) as file:
+        for offset, content in _raw_lines(file):
+            try:
+                line = _decode(content, path)
+            except BadLineError:
+                continue  # `read` has reported it
+            if isinstance(line, QueuePart):
+                yield offset, line
+
+
+def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
+    """Return a job that `lines` has yielded.
+
+    Raises:
+        UsageError: `usage`: the file has changed since.
+    """
+    return line_at(file, offset, path, JobLine)
+
+
+def line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
+    """Return a line that `lines` has yielded; errors as for `job_at`."""
+    file.seek(offset)
+    try:
+        if isinstance(line := _decode(file.readline(), path), kind):
+            return line
+    except BadLineError:
+        pass
+    raise _unusable(f"{path} has changed during the restore", f"no job is at byte {offset:,}")
+
+
+def _decode(content: bytes | BadLineError, path: Path) -> Line | None:
+    if isinstance(content, BadLineError):
+        raise content
+    return None if content.isspace() else export_format.decode(content, str(path))
+
+
+def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
+    """Yield each line with its offset. A long one is measured before it is held in memory."""
+    offset = 0
+    while start := file.readline(CHUNK):
+        size, chunk = len(start), start
+        while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK)):
+            size += len(chunk)
+        if size == len(start):
+            yield offset, start
+        elif b"{" not in start[:8]:
+            yield offset, BadLineError("it is not a JSON object")
+        elif size > LINE_LIMIT:
+            yield offset, BadLineError(f"it is longer than {LINE_LIMIT >> 30} GiB")
+        else:
+            file.seek(offset)
+            yield offset, file.read(size)
+        offset += size
+
+
+def _unusable(headline: str, why: str) -> UsageError:
+    do = f"name a file that `{sturdis()} queues export`, `clean`, `remove` or `repair` wrote"
+    return UsageError("usage", headline, why=why, do=do)

@@ -1,0 +1,113 @@
+"""Decides whether and how a lost job is restored. Every kind of backup uses these rules.
+
+A job's fate is that decision: either it is restored, or the fate names the reason why not.
+"""
+
+from collections.abc import Mapping
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.model.bullmq.queues import FINISHED
+
+INTERRUPTED = "deleted while a worker was running it; its outcome is unknown"
+"""The `failedReason` of a job that is restored as failed, so that it does not run twice."""
+
+Fate = Literal[
+    "lost",  # restored as it was
+    "unknown",  # restored, although it may have run
+    "interrupted",  # restored as failed, since a worker was running it
+    "present",  # is on the server
+    "back",  # was restored since, and is present or has run
+    "ran",
+    "expired",  # had finished, and was dropped by the queue's own retention
+    "restored_before",  # was restored before, and may have run since
+    "removed",  # was removed by the application
+    "vanished",  # disappeared while nothing was recorded, and may have run
+    "later",  # was deleted by another accident than the one that is undone
+    "reused",  # the application has added the same work again
+]
+
+RESTORED = ("lost", "unknown", "interrupted")
+"""The fates of the jobs that are restored."""
+
+
+class Policy(Struct, frozen=True):
+    """The user's choices about doubtful jobs."""
+
+    removed: bool = False
+    """Also restore jobs and schedulers that the application removed one by one."""
+    new_ids: bool = False
+    """Also restore jobs whose custom ids or deduplication ids have been used again."""
+    rerun_active: bool = False
+    """Restore jobs that a worker was running as waiting instead of failed."""
+
+
+class Knowledge(Struct, frozen=True, gc=False):
+    """What a backup knows about a job that is missing from the server."""
+
+    explained: Fate | None = None
+    """The job's fate, if something other than the accident explains its absence."""
+    is_added_again: bool = False
+    """Whether a later job has had its custom id, or its deduplication id."""
+    was_running: bool = False
+    may_have_run: bool = False
+    drives_scheduler: bool = False
+    """Whether it is the next job of a scheduler, which fires again only if this job runs."""
+
+
+def fate_of(known: Knowledge, policy: Policy) -> Fate:
+    """Decide whether a job is restored, and if not, why."""
+    explained = known.explained
+    if explained in ("removed", "vanished") and policy.removed:
+        explained = None
+    if known.drives_scheduler and explained in (None, "ran", "expired", "removed"):
+        return "unknown" if explained or known.may_have_run else "lost"
+    if explained:
+        return explained
+    if known.is_added_again and not policy.new_ids:
+        return "reused"
+    # Deleting a job does not stop its worker.
+    if known.was_running and not policy.rerun_active:
+        return "interrupted"
+    return "unknown" if known.may_have_run else "lost"
+
+
+def names_its_work(job: str) -> bool:
+    """Return whether a job id is custom, so that a later job with that id is the same work.
+
+    Generated ids show nothing, since they start again at 1 after a queue was deleted.
+    """
+    return not job.isdecimal()
+
+
+def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
+    """Return the line that restores a job lost at `time_ms`, adjusted for its fate."""
+    if fate == "interrupted":
+        job = as_failed(job, INTERRUPTED, time_ms)
+    # A deduplication key without an expiry is released when its job finishes.
+    if job.state in FINISHED and [*job.deduplication[1:2]] == ["-1"]:
+        job = replace(job, deduplication=())
+    return job
+
+
+def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
+    """Return a copy of a job that failed at `time_ms` with this reason."""
+    fields = {**job.fields, "failedReason": reason}
+    if "parentKey" not in fields:  # a parent would act on the failure of a finished child
+        fields["finishedOn"] = str(time_ms)
+    return replace(job, state="failed", place=str(time_ms), fields=fields)
+
+
+def with_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
+    """Return a parent that no longer waits for children that have completed and are gone."""
+    if not results:
+        return parent
+    waiting = [child for child in parent.dependencies if child not in results]
+    processed = [*parent.processed, *(word for pair in results.items() for word in pair)]
+    parent = replace(parent, dependencies=waiting, processed=processed)
+    if waiting or parent.state != "waiting-children":
+        return parent
+    return replace(parent, state="waiting", place="")

@@ -1,0 +1,141 @@
+"""Reads schedulers together with their current jobs."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import islice
+
+from sturdis.access.bullmq import events
+from sturdis.access.redis.client import Connection, RefusedError, ask, ask_each
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, judge
+from sturdis.model.replies import Command, Reply, count, mapping, strings, text
+
+GRACE_MS = 10_000
+"""Milliseconds past its due time before a scheduler can count as dead."""
+
+EVENTS = 500
+"""Events in a page."""
+
+ENDS = 1_000
+"""Entries at each end of a list that are searched for a scheduler's job."""
+
+_FETCHED = ("active", "completed", "failed")
+_JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
+
+
+class Runs:
+    """Shows from a queue's latest events which scheduled jobs were fetched. Reads lazily."""
+
+    def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
+        self._link, self._queue, self._depth = link, queue, pages * EVENTS
+
+    @cached_property
+    def _events(self) -> tuple[Mapping[bytes, bool], float]:
+        """Whether each job in the events was fetched, and the oldest event's time in ms."""
+        fetched: dict[bytes, bool] = {}
+        since_ms = math.inf
+        latest = events.read_range(self._link, self._queue, "XREVRANGE", "+", "-")
+        with suppress(RefusedError):  # `has_run` is then unknown
+            for event in islice(latest, self._depth):
+                since_ms = event.time_ms
+                if event.job and event.job.startswith(layout.SCHEDULED):
+                    fetched[event.job] = fetched.get(event.job) or event.kind in _FETCHED
+        return fetched, since_ms
+
+    def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
+        """Return whether a worker fetched the scheduler's job, one of `ids`; None if unknown."""
+        fetched, since_ms = self._events
+        if named := [fetched[job] for job in ids if job in fetched]:
+            return any(named)
+        if scheduler.has_template and since_ms < scheduler.due_ms:
+            return False
+        return None  # the job of a repeatable may have an id that cannot be derived
+
+
+def read(
+    link: Connection, queue: Queue, members: Sequence[bytes], runs: Runs | None = None
+) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
+    """Yield each scheduler with its current job, skipping any that advanced during the read.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    if not (before := due_times(link, queue, members)):
+        return
+    runs = runs or Runs(link, queue)
+    (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
+    release = text(version).partition("bullmq:")[2]
+    stored = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + member)) for member in before])
+    candidates = [[*layout.next_job_ids(member, due)] for member, due in before.items()]
+    replies = ask_each(
+        link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
+    )
+    after = due_times(link, queue, members)
+    for (member, due), template, ids, fields in zip(
+        before.items(), stored, candidates, replies, strict=True
+    ):
+        if after.get(member) == due:
+            scheduler = Scheduler.of(member, due, mapping(template), release)
+            job = next(filter(None, map(to_job, ids, fields)), None)
+            if job and job.is_finished and _is_pending(link, queue, job.id):
+                job = job.added_again()
+            if not (job or scheduler.stores_limit):
+                scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
+            yield scheduler, job
+
+
+def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
+    """Return whether a job is delayed, prioritized, or near either end of a state's list."""
+    commands: list[Command] = [
+        ("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")
+    ]
+    for part in ("wait", "paused", "active"):
+        commands += [("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", ENDS) for end in (1, -1)]
+    return any(isinstance(reply, bytes | int) for reply in ask(link, commands))
+
+
+def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:
+    """Read the jobs with these ids, skipping missing ones."""
+    replies = ask(link, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
+    return [*filter(None, map(to_job, ids, replies))]
+
+
+def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
+    """Return the job in a reply to HMGET; None: there is none."""
+    if not isinstance(reply, tuple) or reply[0] is None:
+        return None
+    added, delay, started, finished, options, data = reply
+    runs_at = count(added) + count(delay)
+    return ScheduledJob(job, bool(finished), bool(started), runs_at, options or b"", data or b"")
+
+
+def due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
+    """Return when the next job of each of these schedulers is due, Unix time in ms."""
+    if not names:
+        return {}
+    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *names)])
+    pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
+    return {
+        name: int(float(score))
+        for name, score in pairs
+        if isinstance(score, bytes) and not score.endswith(b"inf")
+    }
+
+
+def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> int:
+    """Return how many of the `most` latest overdue schedulers have no next job.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    overdue = ("ZREVRANGEBYSCORE", queue.key("repeat"), now_ms - GRACE_MS, "-inf", "LIMIT", 0, most)
+    (members,) = ask(link, [overdue])
+    overdue_schedulers = read(link, queue, strings(members))
+    return sum(
+        judge(scheduler, job, now_ms) is Kind.SCHEDULER_DEAD
+        for scheduler, job in overdue_schedulers
+    )

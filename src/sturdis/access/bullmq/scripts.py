@@ -1,0 +1,185 @@
+"""Runs the Lua scripts that change queues, and turns their error replies into advice."""
+
+import hashlib
+import pkgutil
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Literal
+
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link, NoRoomError, RefusedError
+from sturdis.access.redis.cluster import ClusterLink
+from sturdis.errors import TargetError
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import ErrorReply, Reply, text
+from sturdis.model.slots import tag_of
+from sturdis.text.invocation import sturdis
+
+Name = Literal[
+    "change",
+    "pause",
+    "repair",
+    "restore",
+    "restore_merge",
+    "restore_queue",
+    "restore_remnants",
+    "undo",
+]
+
+
+def _script(*paths: str) -> bytes:
+    files = (f"{path}.lua" for path in ("access/bullmq/queue", *paths))
+    return b"\n".join(pkgutil.get_data("sturdis", file) or b"" for file in files)
+
+
+SCRIPTS: Mapping[Name, bytes] = {
+    "change": _script("queues/change"),
+    "pause": _script("access/bullmq/pause"),
+    "repair": _script("queues/repair/common", "queues/repair/fix"),
+    "undo": _script("access/bullmq/restore/common", "queues/repair/common", "queues/repair/undo"),
+    "restore": _script("access/bullmq/restore/common", "access/bullmq/restore/jobs"),
+    "restore_merge": _script("access/bullmq/restore/common", "access/bullmq/restore/merge"),
+    "restore_queue": _script("access/bullmq/restore/common", "access/bullmq/restore/settings"),
+    "restore_remnants": _script("access/bullmq/restore/common", "access/bullmq/restore/remnants"),
+}
+
+REMEDIES = {
+    "BOTH": f"`{sturdis()} queues resume` joins them; then pause the queue again",
+    "BUSY": "wait until the script of another client has ended",
+    "CLUSTERDOWN": f"`{sturdis()} doctor` with the same target says which master is missing",
+    "LOADING": "wait until the server has read its data",
+    "MASTERDOWN": "name the master: this is a replica that has lost it",
+    "MISCONF": f"`{sturdis()} doctor` with the same target says why the server cannot write its "
+    "files",
+    "NOREPLICAS": f"`{sturdis()} doctor` with the same target says why too few replicas are "
+    "connected",
+    "OOM": f"`{sturdis()} queues clean` with the same target makes room; then run this again",
+    "PAUSED": "resume the queue first",
+    "READONLY": "name the master: this is a replica, and INFO replication says of which",
+    "TRYAGAIN": "run this again when the queue's slot has moved to its new master",
+    "WRONGTYPE": "TYPE shows which of the queue's keys another program has written",
+}
+"""What to do about an error reply, by its first word."""
+
+
+def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int) -> Reply:
+    """Run a script and return its reply, which may be an error.
+
+    Args:
+        link: The connection, with the queue's database selected.
+        name: The script.
+        queue: The queue.
+        release: The queue's BullMQ major version; 0 if unknown, 2 for Bull 3.
+        arguments: The script's own arguments.
+    """
+    script = SCRIPTS[name]
+    # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
+    # the server refuses to run it while the slot migrates, where it could stop halfway.
+    # Dragonfly with --lock_on_hashtags takes its lock by them.
+    keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
+    if isinstance(link, ClusterLink) and not keys:
+        raise _without_hash_tag(queue)
+    script_arguments = (queue.key(""), release, *arguments)
+    with budget.touching(link):
+        reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
+        if isinstance(reply, ErrorReply) and reply.wants_key:
+            reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
+    return reply
+
+
+def _evaluate(link: Link, script: bytes, *rest: str | bytes | int) -> Reply:
+    reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
+    if isinstance(reply, ErrorReply) and (reply.withheld or reply.text.startswith("NOSCRIPT")):
+        reply = link.call("EVAL", script, *rest)
+    return reply
+
+
+def run_cases(
+    link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int
+) -> list[bool]:
+    """Run a script of `queues repair`, and return for each case whether it was applied.
+
+    Raises:
+        TargetError: `target.not_allowed`: the server refused a case; those before it are applied.
+    """
+    match reply := run(link, name, queue, release, *arguments):
+        case (tuple(outcomes),):
+            return [outcome == 1 for outcome in outcomes]
+        case (_outcomes, error):
+            reply = error
+    action = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
+    raise refused(link, action, queue, reply)
+
+
+def _without_hash_tag(queue: Queue) -> TargetError:
+    return TargetError(
+        "target.cluster",
+        f"{queue} cannot be changed in a Redis Cluster",
+        why="its name has no hash tag, so its keys are spread over the masters",
+        do="name a server that is not a cluster; in one, BullMQ needs names such as {mails}",
+    )
+
+
+def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:
+    """Return the error for a refused script. `what` is the action, such as `pause bull:mails`."""
+    why = text(error)
+    return TargetError(
+        "target.not_allowed",
+        f"the server refused to {what}",
+        why=why,
+        do=remedy(why, link.user, f" ~{queue.key('*')}"),
+    )
+
+
+@contextmanager
+def allowed(link: Link, what: str) -> Iterator[None]:
+    """Turn a `RefusedError` in the block into a `TargetError` with advice.
+
+    Raises:
+        TargetError: `target.not_allowed`, with `what` as its headline, or `target.no_room`.
+    """
+    try:
+        yield
+    except NoRoomError as error:
+        raise TargetError(
+            "target.no_room",
+            str(error),
+            why="a reply counts against maxmemory, so it could evict jobs or make writes fail; "
+            "the server or its provider may also limit the size of replies",
+            do="raise maxmemory until the free memory is three times the size of that key, which "
+            "MEMORY USAGE shows. Raise maxmemory-clients too, if it is set.\n"
+            "If the server has completed jobs that need not be saved, this frees memory: "
+            f"`{sturdis()} queues clean --no-export` with the same target",
+        ) from error
+    except RefusedError as error:
+        why = str(error)
+        do = remedy(why, link.user)
+        raise TargetError("target.not_allowed", what, why=why, do=do) from error
+
+
+def remedy(error: str, user: str, keys: str = "") -> str:
+    """Return advice for an error reply.
+
+    Args:
+        error: The reply's text.
+        user: The ACL user that sent the command.
+        keys: An ACL key pattern to mention, with a leading space.
+    """
+    if ErrorReply(error).forbidden:
+        _before, _lacks, rights = error.partition(" lacks ")
+        if not rights:  # the server itself names a command, or none
+            named = re.findall(r"'([a-z|]+)' command", error)
+            if not named:
+                return f"name a user who may read and write the queue's keys{keys}"
+            # Keys are not added on a guess: a user with `~*` is refused any further pattern.
+            rights = " ".join(f"+{name}" for name in named)
+        return (
+            "log in as a user who has these rights, such as your application's, or let an "
+            f"administrator allow it: ACL SETUSER {user} {rights}"
+        )
+    words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
+    remedies = (remedy for word, remedy in REMEDIES.items() if word in words)
+    return next(
+        remedies, f"`{sturdis()} doctor` with the same target says whether the server is healthy"
+    )

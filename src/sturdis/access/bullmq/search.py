@@ -1,0 +1,443 @@
+"""Searches all databases and masters of a server for queues, and says how much it covered.
+
+A sample of keys shows every queue with many jobs. Then SCAN walks over all keys while there is
+time. If it does not reach the end, the names of workers' connections add the queues in use.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, groupby
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import known_queues, queues
+from sturdis.access.bullmq.known_queues import KnownOnNode, KnownQueues
+from sturdis.access.bullmq.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import KEYS_A_STEP, Link, RefusedError, info
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import TargetError
+from sturdis.model.bullmq import queues as bullmq
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
+
+SAMPLE = 500
+"""Size of a database's initial key sample, which reveals the queues with many jobs."""
+
+MOST_KEYS_A_STEP = 10_000
+"""Upper limit of SCAN's COUNT. Such a call blocks about 4 ms, below the default slow log."""
+
+KEYS_A_SECOND = 2_000_000
+"""About how fast a server scans with a pattern."""
+
+DATABASES_AT_ONCE = 16
+"""Databases that share one round trip."""
+
+BRIEF_SECONDS = 1.5
+"""Time limit of the scan, and again of the reading, in a search that only feeds a suggestion."""
+
+Progress = Callable[[Coverage], None]
+"""Called after each SCAN step with the coverage so far."""
+
+
+class NameSearch(Struct, frozen=True):
+    """The possible queues of a server."""
+
+    databases: Mapping[int | None, FoundNames]
+    """By database; the connection's own comes first, as None. A cluster's masters are merged."""
+    coverage: Coverage
+
+
+class QueueSearch(Struct, frozen=True):
+    """The queues of a server."""
+
+    databases: tuple[FoundQueues, ...]
+    """The connection's own database comes first. A cluster's masters are merged."""
+    coverage: Coverage
+    is_glance: bool = False
+    """Whether it only repeats an earlier search, and has sampled no keys."""
+
+    @property
+    def queues(self) -> tuple[QueueSnapshot, ...]:
+        """The queues of all databases."""
+        return tuple(snapshot for database in self.databases for snapshot in database.queues)
+
+
+def search_queues(
+    link: Link,
+    *,
+    sample: int = 1,
+    seconds: float = math.inf,
+    look_seconds: float = math.inf,
+    late_ms: int = 0,
+    one_node: bool = False,
+    progress: Progress | None = None,
+    known: KnownQueues | None = None,
+    least_step: int = 0,
+) -> QueueSearch:
+    """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
+
+    Args:
+        link: The connection, with its own database selected.
+        sample: How many keys of each database to sample.
+        seconds: Longest walk over the keys, of all databases and masters together.
+        look_seconds: About how long to read what was found.
+        late_ms: As for `queues.look`.
+        one_node: The target is this node of a cluster alone.
+        progress: Called with the coverage after each step of the scan.
+        known: Earlier searches to build on; only used with `one_node`.
+        least_step: The fewest keys that one SCAN examines; not used with `known`.
+
+    Raises:
+        RefusedError: The user may not list or read keys.
+        TargetError: The server does not answer. A master of several is a gap in the coverage.
+    """
+    cache = known.on(link) if known and one_node else None
+    if known and cache and not known.is_survey and (glanced := _glance(link, cache, known.late_ms)):
+        return glanced
+    with Masters(link, one_node=one_node) as masters:
+        if cache:
+            name_search = _search_again(masters, cache, min(sample, known_queues.SAMPLE), seconds)
+        else:
+            name_search = search_names(
+                masters, sample=sample, seconds=seconds, progress=progress, least_step=least_step
+            )
+        found = _read_databases(masters, name_search, look_seconds, late_ms)
+        if cache:
+            cache.remember(found.databases)
+            cache.is_complete = found.coverage.is_complete
+        return found
+
+
+def _read_databases(
+    masters: Masters, name_search: NameSearch, seconds: float, late_ms: int
+) -> QueueSearch:
+    """Read the queues that a search has found, for about `seconds` at most."""
+    deadline = time.monotonic() + seconds
+    databases = tuple(
+        _read(masters, db, found_names, deadline, late_ms)
+        for db, found_names in name_search.databases.items()
+    )
+    unread = sum(len(database.left_out) for database in databases)
+    return QueueSearch(databases, updated(name_search.coverage, masters, unread=unread))
+
+
+def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
+    """Return this round's cheap re-read of known queues; None if a full search is needed."""
+    if not known.is_complete:
+        return None
+    if known.latest is None:
+        known.is_complete = False  # until the glance has succeeded
+        if isinstance(keyspace := info(link, "keyspace"), Unseen):
+            return None
+        sizes = database_sizes(keyspace)
+        sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
+        sizes_by_db.update(sizes.items())
+        try:
+            latest = known.glance(link, sizes_by_db, late_ms)
+        except RefusedError:
+            return None
+        if any(database.searched < database.total for database in latest):
+            return None
+        known.latest, known.is_complete = latest, True
+    keys, databases = sum(database.total for database in known.latest), len(known.latest)
+    coverage = Coverage(
+        keys=keys, keys_searched=keys, databases=databases, databases_searched=databases
+    )
+    return QueueSearch(known.latest, coverage, is_glance=True)
+
+
+def _search_again(masters: Masters, known: KnownOnNode, sample: int, seconds: float) -> NameSearch:
+    """Search one node, adding the queues and the coverage that earlier searches cached."""
+    name_search = search_names(masters, sample=sample, seconds=seconds if known.is_new else 0)
+    databases = {
+        db: known.extend(masters.entry, db, names) for db, names in name_search.databases.items()
+    }
+    coverage = replace(
+        name_search.coverage,
+        keys_searched=sum(names.searched for names in databases.values()),
+        databases_searched=sum(names.searched >= names.total for names in databases.values()),
+    )
+    return NameSearch(databases, coverage)
+
+
+def search_briefly(link: Link) -> QueueSearch:
+    """Search with the short time limit `BRIEF_SECONDS`; errors as for `search_queues`."""
+    return search_queues(link, sample=100, seconds=BRIEF_SECONDS, look_seconds=BRIEF_SECONDS)
+
+
+def workers(masters: Masters) -> list[WorkerConnection] | None:
+    """Return the connections of workers; None: they are not visible, as on a replica.
+
+    A cluster client may have a connection to each master, so each name counts on the master that
+    has the most.
+    """
+    by_name: dict[str, list[WorkerConnection]] = {}
+    if masters.is_replica:
+        return None
+    for link in masters.links.values():
+        try:
+            listed = sorted(queues.workers(link), key=lambda worker: worker.name)
+        except (RefusedError, TargetError):
+            return None
+        for name, group in groupby(listed, key=lambda worker: worker.name):
+            by_name[name] = max(by_name.get(name, []), list(group), key=len)
+    return [*chain(*by_name.values())]
+
+
+def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
+    """Return `coverage` updated with the masters that have failed, and `unread` more queues."""
+    return replace(
+        coverage,
+        nodes=masters.count,
+        nodes_searched=len(masters.links),
+        has_unlisted_nodes=masters.unlisted > 0,
+        unread=coverage.unread + unread,
+        failures=tuple(dict.fromkeys((*coverage.failures, *masters.failures.values()))),
+    )
+
+
+def _read(
+    masters: Masters, db: int | None, found_names: FoundNames, deadline: float, late_ms: int
+) -> FoundQueues:
+    snapshots: list[QueueSnapshot] = []
+    unread = set(found_names.names)
+    for name, names in masters.split(found_names.names).items():
+        for start in range(0, len(names), LOOKED_AT):
+            if name not in masters.links or time.monotonic() >= deadline:
+                break
+            with masters.using(name) as link, keyspace.selected(link, db):
+                batch = names[start : start + LOOKED_AT]
+                snapshots += queues.look(link, batch, late_ms=late_ms)
+                unread.difference_update(batch)
+    snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
+    return FoundQueues(
+        db,
+        tuple(snapshots),
+        found_names.sample,
+        found_names.total,
+        found_names.searched,
+        frozenset(unread),
+    )
+
+
+@dataclass
+class _Scan:
+    """The state of SCAN in one database of one master."""
+
+    db: int | None
+    total: int
+    any_bytes: bool
+    cursor: bytes | None = None
+    """SCAN's cursor; None before the first call."""
+    examined: int = 0
+    sample: tuple[bytes, ...] = ()
+    names: set[Queue] = field(default_factory=set)
+    guessed: set[Queue] = field(default_factory=set)
+    """Names that sampled keys suggest."""
+    refusal: str = ""
+
+    @property
+    def is_done(self) -> bool:
+        return self.cursor == b"0"
+
+    @property
+    def searched(self) -> int:
+        return self.total if self.is_done else min(self.examined, self.total - 1)
+
+    def commands(self, sample: int, step: int) -> list[Command]:
+        if self.cursor is None:
+            return [("DBSIZE",), ("SCAN", 0, "COUNT", sample)]
+        return [("SCAN", self.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)]
+
+    def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
+        """Update the scan from the replies to `commands`."""
+        match replies[-1]:
+            case (bytes() as cursor, batch):
+                pass
+            case unexpected:  # Treating it as the end would claim a complete search.
+                raise RefusedError(f"SCAN is answered by {text(unexpected)[:40]!r}")
+        keys = strings(batch)
+        named = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
+        self.names.update(filter(None, named))
+        if self.cursor is None:
+            self.total, self.sample, step = count(replies[0]), keys[: 2 * sample], len(keys)
+            self.guessed.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
+        self.cursor = cursor
+        self.examined += step
+        self.total = max(self.total, not self.is_done)
+
+
+class _NodeSearch:
+    """The search of one master, a round trip at a time."""
+
+    def __init__(
+        self, link: Link, sample: int, *, own_db_only: bool, any_bytes: bool, least_step: int = 0
+    ) -> None:
+        self._link, self._sample, self._least_step = link, sample, least_step
+        self.failures: list[str] = []
+        began = time.monotonic()
+        keyspace = info(link, "keyspace")
+        self._round_trip = time.monotonic() - began
+        if isinstance(keyspace, Unseen) and not own_db_only:
+            self.failures.append(f"other databases are not known: {keyspace.reason}")
+        sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
+        self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)), any_bytes)}
+        if not own_db_only:
+            self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
+
+    def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
+        """Add the queues that connections are named for, where SCAN may have missed them."""
+        try:
+            connected = queues.workers(self._link)
+        except RefusedError:
+            return
+        for scan in self.pending:
+            db = self._link.db if scan.db is None else scan.db
+            named = (
+                bullmq.of_connection(worker.name, scan.db)
+                for worker in connected
+                if worker.db == db
+            )
+            names = [*filter(is_here, set(chain(*named)) - scan.names)]
+            # Any client may have such a name, and this user may lack access to the keys that it
+            # suggests.
+            commands: list[Command] = [
+                ("EXISTS", queue.key("meta"), queue.key("id")) for queue in names
+            ]
+            replies = self._link.call_all(_in_database(scan.db, self._link.db, commands))
+            key_counts = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
+            scan.names.update(name for name, keys in key_counts if count(keys))
+
+    @property
+    def pending(self) -> list[_Scan]:
+        """The databases that are still to search, those without a sample first."""
+        scans = (scan for scan in self.scans.values() if not (scan.is_done or scan.refusal))
+        return sorted(scans, key=lambda scan: scan.cursor is not None)
+
+    def step(self) -> None:
+        """Advance several databases in one round trip.
+
+        Raises:
+            RefusedError: The user may not list the keys of the connection's own database.
+        """
+        scans, link = self.pending[:DATABASES_AT_ONCE], self._link
+        step = max(1, max(keys_a_step(self._round_trip), self._least_step) // len(scans))
+        batches = [
+            _in_database(scan.db, link.db, scan.commands(self._sample, step)) for scan in scans
+        ]
+        began = time.monotonic()
+        replies = iter(link.call_all([*chain(*batches)]))
+        self._round_trip = min(self._round_trip, time.monotonic() - began)
+        for scan, batch in zip(scans, batches, strict=True):
+            own_replies = [next(replies) for _command in batch]
+            if refusal := next(_refusals(batch, own_replies), ""):
+                if scan.db is None:
+                    raise RefusedError(refusal)
+                scan.refusal = refusal
+                self.failures.append(f"database {scan.db}: {refusal}")
+            else:
+                scan.advance(
+                    own_replies if scan.db is None else own_replies[1:-1], self._sample, step
+                )
+
+
+def keys_a_step(round_trip: float) -> int:
+    """Return SCAN's COUNT for a round trip in seconds: a far server gets fewer, larger steps."""
+    return min(max(KEYS_A_STEP, round(round_trip * KEYS_A_SECOND)), MOST_KEYS_A_STEP)
+
+
+def database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
+    """Return the number of keys by database, from the fields of INFO."""
+    lines = ((name.removeprefix("db"), parts(line)) for name, line in keyspace.items())
+    return {int(db): number(fields, "keys") for db, fields in lines if db.isdecimal()}
+
+
+def _in_database(db: int | None, own_db: int, commands: list[Command]) -> list[Command]:
+    return commands if db is None else [("SELECT", db), *commands, ("SELECT", own_db)]
+
+
+def _refusals(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
+    for command, reply in zip(commands, replies, strict=True):
+        if isinstance(reply, ErrorReply):
+            yield f"{command[0]!s} is refused: {reply.text}"
+
+
+def search_names(
+    masters: Masters,
+    *,
+    sample: int = 1,
+    seconds: float = math.inf,
+    own_db_only: bool = False,
+    progress: Progress | None = None,
+    any_bytes: bool = False,
+    least_step: int = 0,
+) -> NameSearch:
+    """Find the names of possible queues; arguments and errors as for `search_queues`.
+
+    With `own_db_only` the target is the connection's database alone. With `any_bytes`, names that
+    are not UTF-8 are found too. `least_step` is the fewest keys that one SCAN examines.
+    """
+    nodes: dict[str, _NodeSearch] = {}
+    for name in tuple(masters.links):
+        with masters.using(name) as link:
+            node = _NodeSearch(
+                link, sample, own_db_only=own_db_only, any_bytes=any_bytes, least_step=least_step
+            )
+            node.step()
+            nodes[name] = node
+    end, has_walked = time.monotonic() + seconds, False
+    while pending := [name for name in masters.links if nodes[name].pending]:
+        if has_walked and time.monotonic() >= end:
+            break
+        for name in pending:
+            with masters.using(name):
+                nodes[name].step()
+        has_walked = True
+        if progress:
+            progress(_coverage(nodes, masters))
+    for name in pending:
+        with masters.using(name):
+            nodes[name].add_queues_of_workers(partial(masters.is_on, name))
+    databases = {db: _merged(scans) for db, scans in _by_database(nodes).items()}
+    return NameSearch(databases, _coverage(nodes, masters))
+
+
+def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Scan]]:
+    by_db: dict[int | None, list[_Scan]] = {None: []}
+    for scan in chain(*(node.scans.values() for node in nodes.values())):
+        by_db.setdefault(scan.db, []).append(scan)
+    return {db: scans for db, scans in by_db.items() if not any(member.refusal for member in scans)}
+
+
+def _merged(scans: Sequence[_Scan]) -> FoundNames:
+    names = {name for scan in scans for name in scan.names}
+    guessed = frozenset(name for scan in scans for name in scan.guessed) - names
+    # Estimates take the sample for a uniform one, so each master adds the same share of its keys.
+    share = min((len(scan.sample) / scan.total for scan in scans if scan.sample), default=0)
+    return FoundNames(
+        tuple(sorted(names | guessed, key=lambda queue: (queue.prefix, queue.name))),
+        tuple(key for scan in scans for key in scan.sample[: math.ceil(share * scan.total)]),
+        total=sum(scan.total for scan in scans),
+        searched=sum(scan.searched for scan in scans),
+        guessed=guessed,
+    )
+
+
+def _coverage(nodes: Mapping[str, _NodeSearch], masters: Masters) -> Coverage:
+    scans = [scan for node in nodes.values() for scan in node.scans.values()]
+    databases = {None, *(scan.db for scan in scans)}
+    searched = Coverage(
+        keys=sum(scan.total for scan in scans),
+        keys_searched=sum(scan.searched for scan in scans),
+        databases=len(databases),
+        databases_searched=len(databases - {scan.db for scan in scans if not scan.is_done}),
+        failures=tuple(chain(*(node.failures for node in nodes.values()))),
+    )
+    return updated(searched, masters)

@@ -1,0 +1,107 @@
+"""Waits for the next event of a follower's queues, without sending commands while none comes."""
+
+import selectors
+import socket
+from contextlib import AbstractContextManager, suppress
+
+from sturdis.access.bullmq.follow import Follower, xread
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import TargetError
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import ErrorReply
+
+BLOCK_MS = 60_000
+"""How long one XREAD waits. Proxies and NAT end connections that are silent for much longer."""
+
+MAX_CONNECTIONS = 16
+"""The most blocking connections. A Redis Cluster needs one per slot; beyond this, poll."""
+
+POLL_SECONDS = 0.25
+
+
+class Waiter(AbstractContextManager["Waiter"]):
+    """Keeps a blocked XREAD on a connection of its own for each group of streams."""
+
+    def __init__(self) -> None:
+        self._blocked: dict[tuple[str, frozenset[Queue]], Link] = {}
+        self._idle: dict[tuple[str, frozenset[Queue]], Link] = {}
+        self._alarm, self._bell = socket.socketpair()
+        self._alarm.setblocking(False)  # noqa: FBT003
+        self._bell.setblocking(False)  # noqa: FBT003
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._close_except(set())
+        self._alarm.close()
+        self._bell.close()
+
+    def wake(self) -> None:
+        """End the current or the next wait. Any thread may call this."""
+        with suppress(OSError):
+            self._bell.send(b"!")
+
+    def wait(self, follower: Follower, masters: Masters, seconds: float) -> bool:
+        """Wait for an event, at most so long, and return whether the follower should read.
+
+        Raises:
+            TargetError: The server does not answer.
+        """
+        try:
+            is_blocked = self._block(follower, masters)
+            ready = self._select(follower, seconds if is_blocked else min(seconds, POLL_SECONDS))
+            for key, link in [*self._blocked.items()]:
+                if link in ready:
+                    self._idle[key] = self._blocked.pop(key)
+                    if isinstance(link.receive(), ErrorReply):  # the read reports it, or copes
+                        self._select(None, POLL_SECONDS)
+        except TargetError:
+            self._close_except(set())
+            raise
+        # A read also checks that a subscription is alive.
+        return bool(ready or follower.subscriptions or follower.unread) or not is_blocked
+
+    def _block(self, follower: Follower, masters: Masters) -> bool:
+        """Send a blocking XREAD per group of streams; return False if they must be polled."""
+        groups = {
+            (str(link.address), frozenset(names)): (link, db, names)
+            for link, db, cursors in masters.by_location(follower.cursors)
+            for names in follower.groups(cursors)
+        }
+        # The reply is an event that does not exist yet, and so cannot be measured.
+        rooms = (
+            budget.room(link) for key, (link, *_) in groups.items() if key not in self._blocked
+        )
+        if len(groups) > MAX_CONNECTIONS or not all(room.fits_any_item for room in rooms):
+            self._close_except(set())
+            return False
+        self._close_except({*groups})
+        for key, (link, db, names) in groups.items():
+            if key in self._blocked:
+                continue
+            if key not in self._idle:
+                self._idle[key] = Link(link.address)
+                if db is not None:
+                    self._idle[key].call("SELECT", db)
+            waiting = self._blocked[key] = self._idle.pop(key)
+            waiting.send(xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
+        return True
+
+    def _select(self, follower: Follower | None, seconds: float) -> list[object]:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._alarm, selectors.EVENT_READ)
+            for link in (*self._blocked.values(), *follower.subscriptions) if follower else ():
+                selector.register(link, selectors.EVENT_READ)
+            ready: list[object] = [key.fileobj for key, _mask in selector.select(max(0, seconds))]
+        with suppress(BlockingIOError):
+            self._alarm.recv(1024)
+        return ready
+
+    def _close_except(self, keep: set[tuple[str, frozenset[Queue]]]) -> None:
+        for links in (self._blocked, self._idle):
+            for key in links.keys() - keep:
+                links.pop(key).close()

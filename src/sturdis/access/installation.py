@@ -1,0 +1,65 @@
+"""How Sturdis was installed and started, so that advice runs in the user's shell as printed."""
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from sturdis.model.commands import shell_command
+from sturdis.text.invocation import COMMAND
+
+
+def command() -> str:
+    """Return what the user types to start Sturdis."""
+    runner = _runner(sys.prefix)
+    direct = shell_command(*runner, _source(), "sturdis") if runner else "sturdis"
+    return os.environ.get(COMMAND) or direct
+
+
+def install_beside(package: str, python: str = "") -> str:
+    """Return the command that adds a package; with `python`, it changes to that release too."""
+    prefix, runner = Path(sys.prefix), _runner(sys.prefix)
+    options = ("--python", python, "--with", package) if python else ("--with", package)
+    if (prefix / "uv-receipt.toml").exists():
+        return shell_command("uv", "tool", "install", *options, _source())
+    if runner or python:  # uv fetches a Python that the machine lacks
+        uvx = shell_command("uvx", *options, "--from", _source(), "sturdis")
+        return f"start Sturdis as {uvx}" + ("" if "uvx" in runner else ", which needs uv")
+    if (prefix / "pipx_metadata.json").exists():
+        return shell_command("pipx", "inject", prefix.name, package)
+    if any(prefix.glob("[Ll]ib/**/site-packages/pip")) or sys.prefix == sys.base_prefix:
+        return shell_command(sys.executable, "-m", "pip", "install", package)
+    return shell_command("uv", "pip", "install", "--python", sys.executable, package)
+
+
+def origin() -> dict[str, Any]:
+    """Return where the installer got Sturdis, as PEP 610 records it; empty: from an index."""
+    import json
+    from importlib import metadata
+
+    try:
+        recorded = metadata.distribution("sturdis").read_text("direct_url.json")
+        direct_url = json.loads(recorded or "{}")
+    except (metadata.PackageNotFoundError, ValueError):
+        return {}
+    return direct_url if isinstance(direct_url, dict) else {}
+
+
+def _runner(prefix: str) -> tuple[str, ...]:
+    """Return the `uvx` or `pipx run` prefix if Sturdis runs from their cache; else empty."""
+    folder = Path(prefix).parent
+    if re.fullmatch(r"(archive|environments)-v\d+", folder.name):
+        return ("uvx", "--from")
+    if "pipx" in (folder.name, folder.parent.name) and "cache" in str(folder).lower():
+        return () if folder.name == "venvs" else ("pipx", "run", "--spec")
+    return ()
+
+
+def _source() -> str:
+    """Return the package specifier (name, URL or VCS URL) that reinstalls this Sturdis."""
+    direct_url = origin()
+    if vcs := direct_url.get("vcs_info"):
+        revision = vcs.get("requested_revision")
+        return f"{vcs['vcs']}+{direct_url['url']}" + (f"@{revision}" if revision else "")
+    return str(direct_url.get("url", "sturdis"))

@@ -1,0 +1,397 @@
+"""Client of a cluster's API server, with the few requests that Sturdis needs."""
+
+import builtins
+import json
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import httpx2
+import msgspec
+
+from sturdis.access.kubernetes import errors, helm, owners
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.session import ANSWER_SECONDS, Session, path, root, selecting
+from sturdis.errors import ClusterError, UsageError, suppress_codes
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.manifests import SECRET, STATEFUL_SET, Kind, Manifest, Ref, ref_of
+from sturdis.model.render import objects
+from sturdis.model.render.metadata import MANAGER
+from sturdis.model.render.redis_conf import APPLICATION
+from sturdis.model.spec import Spec, forms
+from sturdis.model.target import ClusterRequest
+
+WATCH_SECONDS = 30
+"""Timeout of a single watch request. A longer watch is a series of requests."""
+
+PAGE = "500"
+"""Page size of list requests, the same as kubectl's."""
+
+MERGE = "application/merge-patch+json"
+APPLY = "application/apply-patch+yaml"
+REVIEW = Kind(
+    "authorization.k8s.io", "v1", "SelfSubjectAccessReview", "selfsubjectaccessreviews",
+    namespaced=False,
+)  # fmt: skip
+REMOVED_LOG = "unable to retrieve container logs for "
+"""The prefix of the text that a kubelet returns instead of a log that it has deleted."""
+
+GONE = 410
+"""The HTTP status of a watch whose resource version has expired. The watch then restarts."""
+
+
+class Cluster(AbstractContextManager["Cluster"]):
+    """The cluster of one context; its connections are closed at the end of the block.
+
+    Args:
+        context: A context of the kubeconfig; None: the current one.
+        commands: Builds the commands that errors and results suggest.
+
+    Raises:
+        ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
+    """
+
+    def __init__(self, context: str | None = None, commands: Commands = PLAIN) -> None:
+        self._session = Session(context, commands)
+        self.commands = self._session.commands
+        """Builds suggested commands, with this context in them."""
+        self.name = self._session.config.name
+        self.namespace = self._session.config.namespace
+
+    @property
+    def server(self) -> str:
+        """The API server's address."""
+        return self._session.server
+
+    def stream(self, where: str, **request: Any) -> AbstractContextManager[httpx2.Response]:
+        """Return a context manager with the streaming response to a GET of the path `where`.
+
+        Raises:
+            ClusterError: The connections were closed.
+            httpx2.HTTPError: The API server cannot be reached, or the connection broke.
+        """
+        return self._session.stream(where, **request)
+
+    def __exit__(self, *_error: object) -> None:
+        self._session.close()
+
+    def get(self, ref: Ref) -> Manifest | None:
+        """Return an object, or None if it does not exist.
+
+        Raises:
+            ClusterError: It cannot be read.
+        """
+        with suppress_codes("cluster.not_found"):
+            return self._session.json("get", ref)
+        return None
+
+    def list(
+        self,
+        kind: Kind,
+        namespace: str | None = None,
+        *,
+        labels: Mapping[str, str] | None = None,
+        fields: Mapping[str, str] | None = None,
+    ) -> builtins.list[Manifest]:
+        """Return the objects of a kind, in one namespace or in all.
+
+        Raises:
+            ClusterError: They cannot be read.
+        """
+        ref = Ref(kind, "", namespace or "")
+        params = selecting(labels, fields) | {"limit": PAGE}
+        items: list[Manifest] = []
+        while True:
+            answer = self._session.json("list", ref, params=params)
+            # The items of a list lack apiVersion and kind.
+            items += [kind.manifest() | item for item in answer.get("items") or ()]
+            continue_token = (answer.get("metadata") or {}).get("continue")
+            if not continue_token:
+                return items
+            params["continue"] = continue_token
+
+    def apply(self, manifest: Manifest, *, dry_run: bool = False, force: bool = False) -> Manifest:
+        """Apply an object with server-side apply, as field manager `sturdis`, and return it.
+
+        Args:
+            manifest: The object, with every field that Sturdis manages.
+            dry_run: Change nothing; return what it would become.
+            force: Take over fields that others manage.
+
+        Raises:
+            ClusterError: `cluster.conflict`: others manage some of the fields; or it is refused.
+        """
+        params = {"fieldManager": MANAGER, "force": json.dumps(force)}
+        params |= {"dryRun": "All"} if dry_run else {}
+        return self._session.json(
+            "patch", ref_of(manifest), params=params, body=manifest, content_type=APPLY
+        )
+
+    def trial(self, manifest: Manifest, namespace: str | None = None) -> Manifest:
+        """Create an object as a dry run, and return it with the API server's defaults.
+
+        Args:
+            manifest: The object; one of that name may exist.
+            namespace: The namespace to try it in, if its own does not exist yet.
+
+        Raises:
+            ClusterError: It would be refused.
+        """
+        original_meta = manifest["metadata"]
+        meta = {key: value for key, value in original_meta.items() if key != "name"}
+        # A generated name avoids a conflict with an existing object.
+        meta |= {"generateName": f"{original_meta['name']}-"}
+        meta |= {"namespace": namespace} if namespace else {}
+        ref = Ref(ref_of(manifest).kind, "", meta.get("namespace", ""))
+        params = {"fieldManager": MANAGER, "dryRun": "All"}
+        body = manifest | {"metadata": meta}
+        created = self._session.json(
+            "create", ref, params=params, body=body, named=ref_of(manifest)
+        )
+        return created | {"metadata": created["metadata"] | {"name": original_meta["name"]}}
+
+    def patch(self, ref: Ref, changes: Manifest) -> Manifest:
+        """Merge `changes` into an object (RFC 7396).
+
+        Raises:
+            ClusterError: It does not exist, or the change is refused.
+        """
+        params = {"fieldManager": MANAGER}
+        return self._session.json("patch", ref, params=params, body=changes, content_type=MERGE)
+
+    def delete(
+        self, ref: Ref, *, orphan: bool = False, uid: str | None = None, at_once: bool = False
+    ) -> None:
+        """Delete an object, if it still exists.
+
+        Args:
+            ref: The object.
+            orphan: Keep its dependents: a StatefulSet's pod continues to run.
+            uid: Delete it only if it has this uid.
+            at_once: Force the deletion without a grace period, for a pod whose node is down.
+
+        Raises:
+            ClusterError: `cluster.conflict`: it has another uid; or it is refused.
+        """
+        options: Manifest = {"apiVersion": "v1", "kind": "DeleteOptions"}
+        options["propagationPolicy"] = "Orphan" if orphan else "Background"
+        options |= {"gracePeriodSeconds": 0} if at_once else {}
+        options |= {"preconditions": {"uid": uid}} if uid is not None else {}
+        with suppress_codes("cluster.not_found"):
+            self._session.json("delete", ref, body=options)
+
+    def watch(
+        self,
+        kind: Kind,
+        namespace: str,
+        *,
+        name: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        seconds: float,
+    ) -> Iterator[Manifest]:
+        """Yield the present objects, then each one again when it changes, for `seconds`.
+
+        A deleted object is yielded a last time; `is_gone` recognises it. After the connection was
+        interrupted, all objects are yielded again.
+
+        Raises:
+            ClusterError: The user may not watch them; or the connection broke twice in a row.
+        """
+        params = selecting(labels, {"metadata.name": name} if name else None)
+        ref = Ref(kind, "", namespace)
+        end = time.monotonic() + seconds
+        broken = False
+        while (remaining := end - time.monotonic()) > 0:
+            try:
+                for manifest in self._watched(ref, params, min(remaining, WATCH_SECONDS)):
+                    broken = False
+                    yield manifest
+            except ClusterError as error:
+                if broken or error.code not in {"cluster.lost", "cluster.unreachable"}:
+                    raise
+                broken = True
+
+    def _watched(self, ref: Ref, params: Mapping[str, str], seconds: float) -> Iterator[Manifest]:
+        params = {**params, "watch": "true", "timeoutSeconds": str(max(1, round(seconds)))}
+        for line in self._session.lines(ref, params, "watch", seconds):
+            event = json.loads(line)
+            manifest = event["object"]
+            if event["type"] == "ERROR":
+                if manifest.get("code") == GONE:
+                    return
+                raise errors.refused(manifest.get("code", 0), manifest, "watch", ref, self.commands)
+            yield _marked_deleted(manifest) if event["type"] == "DELETED" else manifest
+
+    def log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
+        """Return the last lines of a container's log; empty if it has none.
+
+        Args:
+            pod: The pod.
+            container: The container's name.
+            lines: The number of lines.
+            previous: Read the log of the previous run.
+
+        Raises:
+            ClusterError: The user may not read it.
+        """
+        params = {"container": container, "tailLines": str(lines)}
+        params |= {"previous": "true"} if previous else {}
+        text = ""
+        with suppress_codes("cluster.not_found", "cluster.refused"):  # it has not started yet
+            text = self._session.send("GET", f"{path(pod)}/log", "get", pod, params=params).text
+        # the container has restarted since, so try its current log
+        if text.startswith(REMOVED_LOG):
+            return self.log(pod, container, lines=lines) if previous else ""
+        return text
+
+    def may(self, verb: str, kind: Kind, namespace: str) -> bool:
+        """Return whether RBAC allows a verb on a kind, or on a subresource such as pods/exec.
+
+        Raises:
+            ClusterError: The access review fails.
+        """
+        plural, _, subresource = kind.plural.partition("/")
+        right = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
+        right |= {"subresource": subresource} if subresource else {}
+        review = REVIEW.manifest(spec={"resourceAttributes": right})
+        answer = self._session.json("create", Ref(REVIEW, ""), body=review)
+        return bool(answer["status"]["allowed"])
+
+    def missing(self, rights: Iterable[Right]) -> Sequence[Right]:
+        """Return the rights that the user lacks.
+
+        Raises:
+            ClusterError: An access review fails.
+        """
+        return [right for right in rights if not self.may(right.verb, right.kind, right.namespace)]
+
+    def version(self) -> tuple[int, int]:
+        """Return the release of the API server, such as (1, 34).
+
+        Raises:
+            ClusterError: The API server does not answer.
+        """
+        version = self._session.document("/version", "major")
+        return int(version["major"].rstrip("+")), int(version["minor"].rstrip("+"))
+
+    def serves(self, kind: Kind) -> bool:
+        """Return whether the API server serves a kind, such as one whose CRD may be missing.
+
+        Raises:
+            ClusterError: The API server does not answer.
+        """
+        with suppress_codes("cluster.not_found"):
+            served = self._session.document(root(kind), "resources")
+            return any(resource["name"] == kind.plural for resource in served["resources"])
+        return False
+
+    def proxied(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
+        """Return what a pod or Service serves at a path of the API server's proxy.
+
+        Raises:
+            ClusterError: The user may not read it, or nothing answers.
+        """
+        return self._session.send("GET", path, "get", path, timeout=seconds).content
+
+    def take_warnings(self) -> tuple[str, ...]:
+        """Return the API server's new warnings since the last call, without duplicates."""
+        taken = tuple(dict.fromkeys(self._session.warnings))
+        self._session.warnings.clear()
+        return taken
+
+
+@contextmanager
+def connect(
+    request: ClusterRequest, spec: Spec, *, helm_values: bool = True
+) -> Iterator[tuple[Cluster, Spec]]:
+    """Yield the requested cluster, and the spec with the requested namespace.
+
+    With `helm_values`, the spec of a Helm release has that release's environment and values.
+
+    Raises:
+        UsageError: `usage`: the namespace is invalid.
+        SpecError: `spec.topology`.
+        ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`; or it does
+            not answer.
+    """
+    objects.closed(spec)  # reject an invalid spec before the first request
+    namespace = spec.namespace if request.namespace is None else request.namespace
+    commands = replace(request.commands, namespace=namespace, spec_namespace=spec.namespace)
+    if not re.fullmatch(forms.DNS_LABEL, namespace):
+        raise UsageError(
+            "usage",
+            f"{namespace!r} is not a valid name for a namespace",
+            why="it must be a DNS label: lower-case letters, digits and inner hyphens, at most 63",
+            do=f"{Commands(context=request.context).kubectl('get', 'namespaces')}    lists them",
+        )
+    with Cluster(request.context, commands) as cluster:
+        spec = msgspec.structs.replace(spec, namespace=namespace)
+        live = _stateful_set(cluster, spec)
+        if live and helm_values:
+            spec = _with_helm_values(cluster, spec, live, commands)
+        yield cluster, _with_secret_in_use(spec, live)
+
+
+def _stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the deployment's StatefulSet; None if it is missing or the user may not read it."""
+    with suppress_codes("cluster.forbidden"):
+        return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    return None
+
+
+def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
+    """Return the spec as Helm installed it; unchanged if the user may not read the release."""
+    release = owners.helm_release(live)
+    if not release:
+        return spec
+    namespace = live["metadata"]["annotations"].get(helm.RELEASE_NAMESPACE, spec.namespace)
+    secrets = []
+    with suppress_codes("cluster.forbidden"):
+        secrets = cluster.list(SECRET, namespace, labels=helm.deployed_labels(release))
+    if not secrets:
+        return spec
+    return helm.as_installed(spec, secrets[-1], keep_environment=commands.environment is not None)
+
+
+def _with_secret_in_use(spec: Spec, live: Manifest | None) -> Spec:
+    """Fill in the live deployment's password Secret if the spec names none.
+
+    So a deployment keeps its passwords unless the spec sets `access.open`.
+    """
+    if spec.access.open or spec.access.password_secret:
+        return spec
+    name = live and owners.is_ours(live) and secret_of(live)
+    if not name:
+        return spec
+    access = msgspec.structs.replace(spec.access, password_secret=name)
+    return msgspec.structs.replace(spec, access=access)
+
+
+def secret_of(stateful_set: Manifest) -> str | None:
+    """Return the Secret that gives the application's password to a server's container."""
+    for container in stateful_set["spec"]["template"]["spec"]["containers"]:
+        for variable in container.get("env") or ():
+            source = (variable.get("valueFrom") or {}).get("secretKeyRef") or {}
+            if variable["name"] == APPLICATION.variable and source.get("name"):
+                return str(source["name"])
+    return None
+
+
+def is_gone(manifest: Manifest) -> bool:
+    """Return whether an object from a watch is deleted."""
+    meta = manifest["metadata"]
+    at_once = meta.get("deletionGracePeriodSeconds") == 0
+    return at_once and "deletionTimestamp" in meta and not meta.get("finalizers")
+
+
+def _marked_deleted(manifest: Manifest) -> Manifest:
+    """Mark the object of a DELETED event so that `is_gone` recognises it.
+
+    Kubernetes sets no deletionTimestamp on an object that has no grace period.
+    """
+    meta = {key: value for key, value in manifest["metadata"].items() if key != "finalizers"}
+    meta = {"deletionTimestamp": meta.get("creationTimestamp")} | meta
+    return manifest | {"metadata": meta | {"deletionGracePeriodSeconds": 0}}

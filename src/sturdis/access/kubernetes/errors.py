@@ -1,0 +1,192 @@
+"""Converts errors of the API server and the HTTP client into `ClusterError`."""
+
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import httpx2
+
+from sturdis.errors import ClusterError, SturdisError
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import Kind, Ref
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import joined
+
+DENIED = 401
+FORBIDDEN = 403
+NOT_FOUND = 404
+CONFLICT = 409
+TOO_MANY_REQUESTS = 429
+SERVER_ERROR = 500
+
+CONFLICTS_SHOWN = 5
+"""Maximum number of conflicting fields that an error names; the rest are counted."""
+
+MOVED = 'by "sturdis"'
+"""The field manager in a conflict on a Service that `migrate` has pointed at another server."""
+
+
+def unreachable(server: str, error: Exception, commands: Commands) -> ClusterError:
+    """Return the error that the API server cannot be reached."""
+    return ClusterError(
+        "cluster.unreachable",
+        f"cannot reach the API server {server}",
+        why=_cause(error),
+        do=f"{commands.kubectl('cluster-info', namespace='')}    tests the connection; --context "
+        "CTX selects another cluster",
+    )
+
+
+def lost(server: str, error: Exception) -> ClusterError:
+    """Return the error that the connection broke, or an answer did not arrive."""
+    return ClusterError(
+        "cluster.lost",
+        f"the API server {server} did not complete its answer",
+        why=_cause(error),
+        do="try again: what was already applied is not applied twice",
+    )
+
+
+def refused(
+    status: int, answer: Mapping[str, Any], verb: str, what: Ref | str, commands: Commands
+) -> ClusterError:
+    """Return the error for a request that the API server refused.
+
+    Args:
+        status: The HTTP status.
+        answer: The Status object, or whatever else was in the answer.
+        verb: What was requested, as RBAC names it.
+        what: The object or path.
+        commands: Commands for the cluster.
+    """
+    message = str(answer.get("message") or f"HTTP status {status}")
+    if status == DENIED:
+        return ClusterError(
+            "cluster.denied",
+            "the API server does not accept the credentials of this context",
+            why=message,
+            do="log in to the cluster again; "
+            f"{commands.kubectl('auth', 'whoami', namespace='')}    shows your user",
+        )
+    if status == FORBIDDEN and " cannot " in message:
+        return _forbidden(message, verb, what, commands)
+    if status == NOT_FOUND:
+        return _not_found(answer, what, message, commands)
+    if status == CONFLICT:
+        return _conflict(answer, what, commands)
+    return ClusterError(
+        "cluster.refused",
+        f"the API server refused to {verb} {what}",
+        why=_causes(answer) or message,
+        do="fix that in the spec or in the cluster, and try again",
+    )
+
+
+def retry_after(response: httpx2.Response, until: float) -> int | None:
+    """Return the seconds to wait before retrying a request; None if it should not be retried.
+
+    The API server asks for a retry when it is busy or its cache is behind, and has then changed
+    nothing. As in client-go, only the status and `Retry-After` count. `until` is the deadline for
+    retries, on the monotonic clock.
+    """
+    status, header = response.status_code, response.headers.get("Retry-After", "")
+    if not header.isdecimal() or (status != TOO_MANY_REQUESTS and status < SERVER_ERROR):
+        return None
+    seconds = max(1, int(header))
+    return seconds if time.monotonic() + seconds <= until else None
+
+
+def can_i(verb: str, kind: Kind, namespace: str, commands: Commands) -> str:
+    """Return advice to check a permission with `kubectl auth can-i`, and to ask for it."""
+    check = commands.kubectl("auth", "can-i", verb, kind.resource, namespace=namespace)
+    return f"{check}    checks this right; ask the cluster's administrator for it"
+
+
+def _forbidden(message: str, verb: str, what: Ref | str, commands: Commands) -> ClusterError:
+    do = f"{commands.kubectl('auth', 'can-i', '--list')}    shows what the user may do"
+    if isinstance(what, Ref):
+        do = can_i(verb, what.kind, what.namespace, commands)
+    return ClusterError(
+        "cluster.forbidden", f"the user of this context may not {verb} {what}", why=message, do=do
+    )
+
+
+def _not_found(
+    answer: Mapping[str, Any], what: Ref | str, message: str, commands: Commands
+) -> ClusterError:
+    missing = answer.get("details") or {}
+    if missing.get("kind") == "namespaces" and isinstance(what, Ref) and what.namespace:
+        create = commands.kubectl("create", "namespace", what.namespace, namespace="")
+        return ClusterError(
+            "cluster.not_found",
+            f"namespace {what.namespace} does not exist, and {what} would be in it",
+            why=message,
+            do=f"{create}    or ask the cluster's administrator for it; then try again",
+        )
+    return ClusterError(
+        "cluster.not_found", f"{what} does not exist", why=message, do=commands.sturdis("apply")
+    )
+
+
+def _conflict(answer: Mapping[str, Any], what: Ref | str, commands: Commands) -> ClusterError:
+    causes = (answer.get("details") or {}).get("causes") or []
+    if not causes:
+        return ClusterError(
+            "cluster.conflict",
+            f"{what} has been changed in the meantime",
+            why=str(answer.get("message", "")),
+            do="run the same command again",
+        )
+    fields = [f"{cause.get('field', '?')} {_owner(cause.get('message', ''))}" for cause in causes]
+    if str(what).startswith("service/") and all(field.endswith(MOVED) for field in fields):
+        return ClusterError(
+            "cluster.conflict",
+            f"{what} was led to another server",
+            why="sturdis migrate has moved its clients there, and the server here refuses writes",
+            do=f"leave it, or take the move back with {sturdis()} migrate … --abort",
+        )
+    return ClusterError(
+        "cluster.conflict",
+        f"fields of {what} are managed by someone else",
+        why=joined(fields, CONFLICTS_SHOWN),
+        do=f"{commands.sturdis('apply', '--adopt')}    takes them over; or revert the changes "
+        "there",
+    )
+
+
+def _owner(message: str) -> str:
+    """Return the owner named by `conflict with "kubectl-edit" using apps/v1`."""
+    return f"by {message.removeprefix('conflict with ').partition(' using ')[0]}"
+
+
+def _causes(answer: Mapping[str, Any]) -> str:
+    causes = (answer.get("details") or {}).get("causes") or []
+    named = ((cause.get("field"), cause.get("message", "")) for cause in causes)
+    return "; ".join(f"{field}: {message}" if field else message for field, message in named)
+
+
+def _cause(error: Exception) -> str:
+    """Return the text of the innermost error that has one."""
+    cause: BaseException | None = error
+    text = ""
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return f"its certificate is not trusted: {cause.verify_message}"
+        text = str(cause) or text
+        cause = cause.__cause__ or cause.__context__
+    if text:
+        return text
+    if isinstance(error, httpx2.ConnectTimeout):
+        return "no connection in time"
+    return (
+        "no answer in time" if isinstance(error, httpx2.TimeoutException) else type(error).__name__
+    )
+
+
+def because(error: SturdisError) -> Unseen:
+    """Convert an error into the reason why a fact is missing."""
+    if error.code == "cluster.forbidden":
+        return Unseen(error.what)
+    return Unseen(f"{error.what}: {error.why}")

@@ -1,0 +1,262 @@
+"""Reads the kubeconfig as kubectl does.
+
+Several files are merged, and the first definition of a name wins; without a file, the pod's own
+service account is used.
+"""
+
+import difflib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+import yaml
+
+from sturdis.access.kubernetes.kubeconfig_entries import (
+    ClusterEntry,
+    ContextEntry,
+    Selection,
+    UserEntry,
+)
+from sturdis.errors import ClusterError
+from sturdis.model.commands import shell_command
+
+if TYPE_CHECKING:
+    from lightkube.config.kubeconfig import SingleConfig
+
+VARIABLE = "KUBECONFIG"
+USUAL = "~/.kube/config"
+SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+
+FILES = {
+    "cluster": ("certificate-authority",),
+    "user": ("client-certificate", "client-key", "tokenFile"),
+}
+"""The kubeconfig keys whose paths are relative to the kubeconfig file."""
+
+_IDENTITY_OR_ROUTE = re.compile(r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)")
+"""Unknown keys that may change the identity or the route, and so are refused, not ignored."""
+
+_Entry = TypeVar("_Entry", ClusterEntry, ContextEntry, UserEntry)
+
+
+def load(context: str | None) -> Selection:
+    """Return the cluster and user of a context. None selects the current context.
+
+    Raises:
+        ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
+    """
+    files = _files()
+    if not files:
+        if context is None and (account := _service_account()):
+            return account
+        raise _no_cluster(f"{_configured_path()}: no such file")
+    merged = _merged(files)
+    name = merged["current-context"] if context is None else context
+    if not name and context is None:
+        raise _no_cluster(f"{_configured_path()} names no current context")
+    if name not in merged["contexts"]:
+        raise _unknown_context(name, list(merged["contexts"]))
+    chosen = _entry(merged, "context", name, ContextEntry)
+    cluster = _entry(merged, "cluster", chosen.cluster, ClusterEntry)
+    if "://" not in cluster.server:
+        cluster = msgspec.structs.replace(cluster, server=f"http://{cluster.server}")
+    user = _entry(merged, "user", chosen.user, UserEntry) if chosen.user else UserEntry()
+    if user.token and (user.username or user.password):
+        raise unusable(f"user {chosen.user} has both a token and a username; only one is allowed")
+    return Selection(name, cluster, user, chosen.namespace)
+
+
+def choose(context: str | None) -> "SingleConfig":
+    """Return a context as the configuration of a lightkube client.
+
+    Raises:
+        ClusterError: As `load`; also if the context has a key that lightkube would ignore.
+    """
+    from lightkube.config import models
+    from lightkube.config.kubeconfig import SingleConfig
+
+    selection = load(context)
+    cluster, user = msgspec.to_builtins((selection.cluster, selection.user))
+    if ignored := {"as", "proxy-url", "tls-server-name"} & {*cluster, *user}:
+        raise unusable(f"lightkube does not support {', '.join(sorted(ignored))}")
+    if "exec" in user:  # lightkube lacks v1, whose output is the same
+        user["exec"]["apiVersion"] = re.sub("/v1$", "/v1beta1", user["exec"]["apiVersion"])
+        user["exec"]["env"] = [{"value": ""} | item for item in user["exec"].get("env", ())]
+    return SingleConfig(
+        selection.name,
+        models.Context(selection.name, namespace=selection.namespace),
+        msgspec.convert(cluster, models.Cluster),
+        msgspec.convert(user, models.User),
+    )
+
+
+def read_file(key: str, path: str) -> bytes:
+    """Return the content of the file that a key of the kubeconfig names; empty if it names none.
+
+    Raises:
+        ClusterError: `cluster.kubeconfig`.
+    """
+    try:
+        return Path(path).read_bytes() if path else b""
+    except (OSError, ValueError) as error:
+        raise unusable(f"{key} {path}: {getattr(error, 'strerror', None) or error}") from error
+
+
+def contexts() -> list[str]:
+    """Return the names of all contexts.
+
+    Raises:
+        ClusterError: `cluster.kubeconfig`.
+    """
+    return list(_merged(_files())["contexts"])
+
+
+def unusable(why: str) -> ClusterError:
+    """Return the error that the kubeconfig cannot be used."""
+    return ClusterError(
+        "cluster.kubeconfig",
+        "the kubeconfig cannot be used",
+        why=why,
+        do="kubectl config view    shows it; --context CTX selects another context",
+    )
+
+
+def _files() -> list[Path]:
+    named = os.environ.get(VARIABLE, "")
+    paths = [Path(part) for part in named.split(os.pathsep) if part] or [Path(USUAL).expanduser()]
+    return [path for path in paths if _exists(path)]
+
+
+def _exists(path: Path) -> bool:
+    """Return whether a path exists; a pipe counts too."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError as error:
+        raise unusable(f"{path}: {error.strerror}") from error
+    return True
+
+
+def _configured_path() -> str:
+    return os.environ.get(VARIABLE) or USUAL
+
+
+def _service_account() -> Selection | None:
+    try:
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+        namespace = (SERVICE_ACCOUNT / "namespace").read_text().strip()
+    except (KeyError, OSError):
+        return None
+    server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+    cluster = ClusterEntry(server=server, certificate_authority=str(SERVICE_ACCOUNT / "ca.crt"))
+    return Selection(
+        "default", cluster, UserEntry(token_file=str(SERVICE_ACCOUNT / "token")), namespace
+    )
+
+
+def _merged(paths: list[Path]) -> dict[str, Any]:
+    """Return the current context, and the clusters, contexts and users by name."""
+    merged: dict[str, Any] = {"current-context": "", "clusters": {}, "contexts": {}, "users": {}}
+    for path in paths:
+        content = _read(path)
+        merged["current-context"] = merged["current-context"] or content.get("current-context")
+        for kind in ("cluster", "context", "user"):
+            for entry in content.get(f"{kind}s") or ():
+                section = _resolve_paths(kind, entry.get(kind) or {}, path.absolute().parent)
+                merged[f"{kind}s"].setdefault(entry["name"], section)
+    return merged
+
+
+def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) -> _Entry:
+    """Decode a named entry. As in kubectl, only the entries in use are validated."""
+    if name not in merged[f"{kind}s"]:
+        raise unusable(
+            f"the context names the {kind} {name}, which {_configured_path()} does not define"
+        )
+    section = _normalise(merged[f"{kind}s"][name])
+    try:
+        entry = msgspec.convert(section, model)
+    except msgspec.ValidationError as error:
+        raise unusable(f"{kind} {name}: {error}") from error
+    for key in section.keys() - set(model.__struct_encode_fields__):
+        if _IDENTITY_OR_ROUTE.search(key):
+            hint = "; use an exec plugin, such as kubelogin" if key == "auth-provider" else ""
+            raise unusable(f"{kind} {name} has the key {key}, which is not supported{hint}")
+    return entry
+
+
+def _normalise(section: Any) -> Any:
+    """Drop keys without a value, and the line breaks in base64, as Go's decoder does."""
+    if not isinstance(section, dict):
+        return section
+    normal = {key: value for key, value in section.items() if value not in (None, "")}
+    for key, value in normal.items():
+        if key == "exec":
+            normal[key] = _normalise(value)
+        elif str(key).endswith("-data") and isinstance(value, str):
+            normal[key] = "".join(value.split())
+    return normal
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        content = yaml.safe_load(path.read_bytes())
+    except OSError as error:
+        raise unusable(f"{path}: {error.strerror}") from error
+    except (yaml.YAMLError, UnicodeDecodeError) as error:  # its text could contain a credential
+        raise unusable(f"{path} is not YAML") from error
+    if content is None:
+        return {}
+    if not isinstance(content, dict) or not all(_is_named(entry) for entry in _entries(content)):
+        raise unusable(f"{path} is not a kubeconfig")
+    if not isinstance(content.get("current-context") or "", str):
+        raise unusable(f"{path}: current-context is not a string")
+    return content
+
+
+def _entries(content: dict[str, Any]) -> Iterator[Any]:
+    for key in ("clusters", "contexts", "users"):
+        table = content.get(key) or ()
+        yield from table if isinstance(table, list | tuple) else (None,)
+
+
+def _is_named(entry: Any) -> bool:
+    return isinstance(entry, dict) and isinstance(entry.get("name"), str)
+
+
+def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
+    """Return an entry with its paths made absolute; a command without a slash is found on PATH."""
+    if not isinstance(section, dict):
+        return section
+    resolved = dict(section)
+    for key in FILES.get(kind, ()):
+        if section.get(key) and isinstance(section[key], str):
+            resolved[key] = str(folder / section[key])
+    plugin = section.get("exec")
+    if isinstance(plugin, dict) and "/" in str(plugin.get("command")):
+        resolved["exec"] = plugin | {"command": str(folder / str(plugin["command"]))}
+    return resolved
+
+
+def _no_cluster(why: str) -> ClusterError:
+    return ClusterError(
+        "cluster.none",
+        "no cluster is selected",
+        why=why,
+        do=f"set {VARIABLE} to your cluster's file, or select a context with --context CTX",
+    )
+
+
+def _unknown_context(name: str, known: list[str]) -> ClusterError:
+    close = difflib.get_close_matches(name, known, n=1)
+    meant = f"did you mean {close[0]}? " if close else ""
+    return ClusterError(
+        "cluster.unknown_context",
+        f"there is no context {name or repr(name)}",
+        why=f"{meant}known contexts: {', '.join(known) or 'none'}",
+        do=shell_command("--context", close[0]) if close else "kubectl config get-contexts",
+    )

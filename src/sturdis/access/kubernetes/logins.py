@@ -1,0 +1,154 @@
+"""Passes changed passwords from the Secret to a running server or sentinel.
+
+Redis stores SHA-256 hashes of ACL passwords, and accepts more of them without a restart. The
+commands run inside the container, which still has its original password in its environment. So only
+hashes are sent to the pod.
+"""
+
+import base64
+import hashlib
+import threading
+import time
+from collections.abc import Iterator, Sequence
+
+from sturdis.access.kubernetes import errors, streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.errors import ClusterError
+from sturdis.model.facts import Login, Unseen
+from sturdis.model.manifests import SECRET, Ref
+from sturdis.model.render import metadata
+from sturdis.model.render.redis_conf import APPLICATION, OWNERS, STURDIS
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+
+SECONDS = 20.0
+"""Timeout of each script that runs in a container."""
+
+CLI = f"""\
+cli=$(command -v redis-cli || command -v valkey-cli)
+REDISCLI_AUTH=${STURDIS.variable}
+export REDISCLI_AUTH
+port=$1
+shift
+acl() {{ "$cli" -p "$port" --user {STURDIS.name} acl "$@"; }}
+"""
+
+SHOW = f"""{CLI}
+for user; do
+  acl getuser "$user" | grep -xE '[0-9a-f]{{64}}' | sed "s/^/$user /"
+done
+"""
+"""A script that prints a `USER HASH` line for each password of the given ACL users."""
+
+LEARN = CLI + 'while [ $# -gt 1 ]; do acl setuser "$1" "#$2"; shift 2; done\n'
+"""A script that adds ACL passwords. Its arguments are the port, then users and hashes in pairs."""
+
+RENEW = (
+    CLI
+    + f"""\
+new=$(printf %s "${STURDIS.variable}" | sha256sum)
+if [ "${{new%% *}}" != "$1" ]; then
+  kill 1
+  exit
+fi
+password=$(printf %s "${STURDIS.variable}" | sed 's/[\\\\"]/\\\\&/g')
+printf 'config set masterauth "%s"\\n' "$password" | "$cli" -p "$port" --user {STURDIS.name}
+"""
+)
+"""A script that switches a sentinel's container to the new password.
+
+If the container has the old password, the script stops it, so that it restarts with the new one.
+Otherwise the script sets `masterauth` on the pod's server, which may have to replicate later.
+"""
+
+RENEW_SECONDS = 120.0
+"""Time limit for a sentinel's container to restart with the new password."""
+
+USERS = {
+    **{key: user.name for key, user in OWNERS.items()},
+    metadata.PREVIOUS_KEY: APPLICATION.name,
+}
+"""The ACL user that each key of the Secret belongs to."""
+
+
+def unknown(
+    cluster: Cluster, spec: Spec, pod: Ref, container: str, port: int = REDIS_PORT
+) -> tuple[Login, ...] | Unseen:
+    """Return the passwords in the spec's Secret that a running server does not accept yet.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    if spec.access.password_secret is None:
+        return ()
+    command = ("sh", "-c", SHOW, "sh", str(port), *dict.fromkeys(USERS.values()))
+    try:
+        secret = cluster.get(Ref(SECRET, spec.access.password_secret, spec.namespace))
+        result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+    except ClusterError as error:
+        return errors.because(error)
+    known = set(result.out.decode(errors="replace").splitlines())
+    if not known:
+        return Unseen("the server does not show its users in its container")
+    users = {line.partition(" ")[0] for line in known}  # a sentinel has fewer users
+    in_secret = _logins((secret or {}).get("data") or {})
+    return tuple(
+        login
+        for login in in_secret
+        if login.user in users and f"{login.user} {login.digest}" not in known
+    )
+
+
+def _logins(data: dict[str, str]) -> Iterator[Login]:
+    for key, user in USERS.items():
+        if encoded := data.get(key):
+            yield Login(key, user, hashlib.sha256(base64.b64decode(encoded)).hexdigest())
+
+
+def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
+    """Make a pod's sentinel and server use a new password when they connect to their peers.
+
+    This is needed because a peer that has restarted accepts only the new password.
+
+    Raises:
+        ClusterError: `cluster.refused`: the password was not switched in time.
+    """
+    command = ("sh", "-c", RENEW, "sh", str(REDIS_PORT), login.digest)
+    deadline, pause, last_error = time.monotonic() + RENEW_SECONDS, threading.Event(), ""
+    while time.monotonic() < deadline:
+        try:
+            result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+        except ClusterError as error:  # it is being restarted
+            last_error = error.why
+        else:
+            if result.out.split() == [b"OK"]:
+                return
+            last_error = (result.err or result.out).decode(errors="replace").strip()
+        pause.wait(1)
+    raise ClusterError(
+        "cluster.refused",
+        f"the sentinel of {pod} does not take the new password",
+        why=last_error or "its container was not restarted",
+        do=cluster.commands.kubectl("delete", "pod", pod.name) + "    restarts it with the new one",
+    )
+
+
+def learn(
+    cluster: Cluster, pod: Ref, container: str, logins: Sequence[Login], port: int = REDIS_PORT
+) -> None:
+    """Add passwords to a running server's ACL users. Their old passwords stay valid.
+
+    Raises:
+        ClusterError: `cluster.refused`, or the container is not reached.
+    """
+    pairs = (word for login in logins for word in (login.user, login.digest))
+    command = ("sh", "-c", LEARN, "sh", str(port), *pairs)
+    result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+    if result.out.split() != [b"OK"] * len(logins):
+        raise ClusterError(
+            "cluster.refused",
+            f"the server of {pod} does not take the new passwords",
+            why=(result.err or result.out).decode(errors="replace").strip() or "it says nothing",
+            do=cluster.commands.kubectl("delete", "pod", pod.name)
+            + "    restarts the server with the new ones, which takes a few seconds",
+        )

@@ -1,0 +1,25 @@
+"""Whether one node runs a quorum of a deployment's servers and sentinels."""
+
+from collections.abc import Mapping
+
+from sturdis.model.commands import Commands
+from sturdis.model.render.sentinel_conf import QUORUM
+
+
+def quorum_on_one_node(nodes: Mapping[str, str], commands: Commands) -> tuple[str, str] | None:
+    """Return evidence and advice if a quorum of pods shares one node, else None.
+
+    Args:
+        nodes: The node of each server's pod, by the pod's name.
+        commands: Commands for the deployment.
+    """
+    for node in nodes.values():
+        pods = [pod for pod in nodes if nodes[pod] == node]
+        if len(pods) >= QUORUM:
+            evidence = f"{', '.join(pods[:-1])} and {pods[-1]} run on node {node}"
+            delete = commands.kubectl("delete", "pod", pods[-1])
+            return (
+                f"{evidence}: if it is lost, no server accepts writes",
+                f"{delete}    moves it, if a node without a server has room and can use its volume",
+            )
+    return None

@@ -1,0 +1,348 @@
+"""Reads the server's pod: its events, logs and passwords, and facts from inside it."""
+
+import base64
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from sturdis.access.kubernetes import errors, streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.streams import ProgramResult
+from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.errors import AccessError, ClusterError, suppress_codes
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Machine, NotVisible, PingFromPod, Unseen, commit_room, meminfo_sum
+from sturdis.model.manifests import EVENT, NAMESPACE, POD, SECRET, Manifest, Ref
+from sturdis.model.render import metadata
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.render.redis_conf import OWNERS, STURDIS
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text.units import parse_bytes
+
+LOOK_SECONDS = 30.0
+"""Timeout of `SCRIPT` in the pod."""
+
+PING_SECONDS = 12
+"""Timeout of the script's PING. It allows for lost DNS packets, which cost 5 s each."""
+
+ROUTED_SECONDS = 4
+"""How long a refused connection is retried: a Service routes to a ready pod with some delay."""
+
+KIBI = 1024
+
+UNLIMITED = 2**62
+"""In cgroup v1, a memory limit of at least this many bytes means that there is none."""
+
+ASK = f"""\
+cli=$(command -v redis-cli || command -v valkey-cli)
+echo "resolved $(getent hosts "$1" 2>/dev/null | head -n 1 | cut -d ' ' -f 1)"
+port=${{3:-{REDIS_PORT}}}
+left={ROUTED_SECONDS}
+while
+  reply=$(timeout {PING_SECONDS} "$cli" -h "$1" -p "$port" ping 2>&1 | head -n 1)
+  [ "${{reply%Connection refused}}" != "$reply" ] && [ $((left -= 1)) -ge 0 ]
+do sleep 1; done
+echo "reply $reply"
+"""
+"""A script that sends PING to host $1 and port $3 (default 6379), and prints the reply.
+
+redis-cli takes the password from REDISCLI_AUTH.
+"""
+
+SCRIPT = (
+    """\
+read_first() { for file; do if [ -r "$file" ]; then head -n 1 "$file"; return; fi; done; }
+echo "limit $(read_first /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes)"
+echo "overcommit $(read_first /proc/sys/vm/overcommit_memory)"
+echo "huge_pages $(read_first /sys/kernel/mm/transparent_hugepage/enabled)"
+echo "disk $(stat -f -c '%a %S' "$2" 2>&1)"
+while read -r name number _unit; do echo "memory.${name%:} $number"; done < /proc/meminfo
+"""
+    + ASK
+)
+"""A script that prints memory and disk facts, then runs `ASK`. $2 is the data folder."""
+
+
+@dataclass(frozen=True)
+class PodView:
+    """Facts gathered inside a pod: its memory and disk, and the result of a PING."""
+
+    machine: Machine
+    asked: PingFromPod
+
+
+def look_from_pod(
+    cluster: Cluster,
+    pod: Manifest,
+    ref: Ref,
+    *,
+    container: str,
+    folder: str,
+    host: str,
+    port: int = REDIS_PORT,
+) -> PodView | Unseen:
+    """Read memory and disk facts inside a container, and send PING to `host` from there.
+
+    Args:
+        cluster: The cluster.
+        pod: The pod, for its memory limit.
+        ref: The pod's name.
+        container: The container's name.
+        folder: The server's data folder.
+        host: The address for clients.
+        port: Its port.
+    """
+    command = ["sh", "-c", SCRIPT, "sh", host, folder, str(port)]
+    try:
+        result = streams.run_program(cluster, ref, container, command, seconds=LOOK_SECONDS)
+    except ClusterError as error:
+        return errors.because(error)
+    return read(result, pod, container)
+
+
+def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
+    """Parse the output of `SCRIPT` in a container of `pod`."""
+    output = dict(
+        line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines() if " " in line
+    )
+    if "reply" not in output:
+        return Unseen(f"the container's sh: {ran.err.decode(errors='replace').strip()}")
+    return PodView(_machine(output, pod, container), read_answer(output))
+
+
+def read_answer(output: Mapping[str, str]) -> PingFromPod:
+    """Parse the output of `ASK`, given as a table by the first word of each line."""
+    reply = output.get("reply", "").strip() or f"no reply within {PING_SECONDS} s"
+    return PingFromPod(reply, output.get("resolved", "").strip())
+
+
+def _machine(output: Mapping[str, str], pod: Manifest, container: str) -> Machine:
+    memory = {
+        name.removeprefix("memory."): int(number) * KIBI
+        for name, number in output.items()
+        if name.startswith("memory.") and number.isdecimal()
+    }
+    limit, limited_by = _limit(output, pod, container, memory)
+    return Machine(
+        memory_limit=limit,
+        limited_by=limited_by,
+        available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
+        commit_room=commit_room(memory),
+        overcommit=output.get("overcommit", "").strip() or Unseen("no vm.overcommit_memory"),
+        huge_pages=_huge_pages(output.get("huge_pages", "")),
+        disk_free=_disk_free(output.get("disk", "")),
+        old_snapshot=NotVisible("the folder in the pod was not searched"),
+    )
+
+
+def _limit(
+    output: Mapping[str, str], pod: Manifest, container: str, memory: Mapping[str, int]
+) -> tuple[int | Unseen, str]:
+    """Return the lowest memory limit: of the node, the cgroup, or the container's resources."""
+    limits: list[tuple[int, str]] = []
+    if "MemTotal" in memory:
+        limits.append((memory["MemTotal"], "all memory of the node"))
+    cgroup = output.get("limit", "").strip()
+    if cgroup.isdecimal() and int(cgroup) < UNLIMITED:
+        limits.append((int(cgroup), "its cgroup"))
+    for candidate in pod["spec"]["containers"]:
+        limit = candidate.get("resources", {}).get("limits", {}).get("memory")
+        if candidate["name"] == container and limit:
+            limits.append((parse_bytes(limit), "the container's limit"))
+    return min(limits) if limits else (Unseen("no MemTotal in /proc/meminfo"), "")
+
+
+def _huge_pages(content: str) -> str | Unseen | NotVisible:
+    if not content.strip():
+        return NotVisible("its container does not show /sys/kernel/mm")
+    return content.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {content}")
+
+
+def _disk_free(output: str) -> int | Unseen:
+    match whole_numbers(output):
+        case blocks, size:
+            return blocks * size
+    return Unseen(f"stat -f: {output.strip()}")
+
+
+def whole_numbers(shown: str) -> Sequence[int]:
+    """Return the numbers in a line; an empty list if it contains anything else."""
+    words = shown.split()
+    return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
+
+
+def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
+    """Return the deployment's pod.
+
+    Raises:
+        ClusterError: `cluster.no_pod`, or the user may not read it.
+    """
+    pod = cluster.get(place.pod)
+    if pod is not None:
+        return pod
+    why = f"namespace {place.pod.namespace} has no such pod"
+    try:
+        if cluster.get(Ref(NAMESPACE, place.pod.namespace)) is None:
+            why = f"there is no namespace {place.pod.namespace}"
+    except ClusterError:  # the user may not read namespaces
+        pass
+    raise ClusterError(
+        "cluster.no_pod",
+        f"{place.pod} does not exist in the cluster of context {cluster.name}",
+        why=why,
+        do=f"{cluster.commands.sturdis('apply')}    creates it; or name its namespace: -n "
+        "NAMESPACE",
+    )
+
+
+def login(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterError | None:
+    """Return the password of the ACL user `sturdis`; None if the deployment has none.
+
+    If the Secret cannot be read, the error is returned instead of raised.
+
+    The password is read through the API server, and kept only in memory.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment's spec, with the name of the Secret.
+        password: The password that the user gave instead.
+    """
+    secret = spec.access.password_secret
+    if secret is None or password is not None:
+        return password
+    try:
+        return secret_password(cluster, secret, spec.namespace, metadata.STURDIS_KEY)
+    except ClusterError as error:
+        return error
+
+
+def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> str:
+    """Return the password under `key`, one of `OWNERS`, in a Secret.
+
+    Raises:
+        ClusterError: The user may not read the Secret; or `cluster.secret`: it does not exist, or
+            lacks the key.
+    """
+    ref = Ref(SECRET, secret, namespace)
+    manifest = cluster.get(ref)
+    data = (manifest or {}).get("data") or {}
+    if encoded := data.get(key):
+        return base64.b64decode(encoded).decode(errors="surrogateescape")
+    raise ClusterError(
+        "cluster.secret",
+        f"{ref} has no password for the user {OWNERS[key].name}",
+        why=f"it has no key {key}" if manifest else "it does not exist",
+        do=f"{cluster.commands.sturdis('apply')}    shows how to create it",
+    )
+
+
+def denied(
+    place: ClusterDeployment,
+    pod: Manifest,
+    spec: Spec,
+    why: str,
+    commands: Commands,
+    *,
+    given: bool,
+) -> AccessError:
+    """Return the error that the pod's server refuses the credentials.
+
+    Args:
+        place: The names of the deployment's objects.
+        pod: The pod.
+        spec: The deployment's spec, with the name of the Secret.
+        why: The server's reply.
+        commands: Commands for the deployment.
+        given: Whether the user gave a password instead of the Secret's.
+    """
+    secret = spec.access.password_secret
+    if given:
+        what = f"the server of {place.pod} refuses the password given for the user {STURDIS.name}"
+        do = f"use the one that the pod was started with: key {metadata.STURDIS_KEY} of its Secret"
+    elif secret is None:
+        what = f"the server of {place.pod} requires a password, but the spec names no Secret"
+        do = "set access.passwordSecret in the spec, or use --password-file FILE"
+    elif not _knows_passwords(pod, place.container):
+        what = f"{place.pod} was started without the passwords of secret/{secret}"
+        do = f"{commands.sturdis('apply')}    restarts it with them"
+    else:
+        what = f"{place.pod} was started with another password than secret/{secret} has now"
+        why += f"; the user is {STURDIS.name}, the key {metadata.STURDIS_KEY}"
+        delete = commands.kubectl("delete", "pod", place.pod.name)
+        do = f"{delete}    when a restart is acceptable: the next pod uses the Secret's password"
+    return AccessError("access.denied", what, why=why, do=do)
+
+
+def _knows_passwords(pod: Manifest, container: str) -> bool:
+    return any(
+        variable["name"] == STURDIS.variable
+        for candidate in pod["spec"]["containers"]
+        for variable in candidate.get("env") or ()
+        if candidate["name"] == container
+    )
+
+
+LOG_LINES = 20
+"""Lines of a log that are read to explain why a container ended."""
+
+LAST_LINES = 2000
+"""Lines of a running server's log that are read, about 250 kB."""
+
+
+def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
+    """Return the events of a namespace; none if the user may not read them.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    with suppress_codes("cluster.forbidden"):
+        return tuple(cluster.list(EVENT, namespace))
+    return ()
+
+
+def logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
+    """Return the last log lines of each container's latest terminated run, by container name.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    by_container = {}
+    for status in container_statuses(pod):
+        ended_now = "terminated" in (status.get("state") or {})
+        if ended_now or "terminated" in (status.get("lastState") or {}):
+            by_container[status["name"]] = log(cluster, pod, status["name"], previous=not ended_now)
+    return by_container
+
+
+def log(
+    cluster: Cluster,
+    pod: Manifest,
+    container: str,
+    *,
+    previous: bool = False,
+    lines: int = LOG_LINES,
+) -> str:
+    """Return the last lines of a container's log; empty if the user may not read it.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    ref = Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
+    with suppress_codes("cluster.forbidden"):
+        return cluster.log(ref, container, lines=lines, previous=previous)
+    return ""
+
+
+def nodes_of_servers(cluster: Cluster, spec: Spec) -> dict[str, str]:
+    """Return the node of each scheduled server pod, by the pod's name.
+
+    Raises:
+        ClusterError: The user may not read the pods, or the cluster does not answer.
+    """
+    nodes = {}
+    for number in metadata.pod_numbers(spec):
+        name = metadata.pod_name(spec, number)
+        pod = cluster.get(Ref(POD, name, spec.namespace))
+        if pod is not None and pod["spec"].get("nodeName"):
+            nodes[name] = pod["spec"]["nodeName"]
+    return nodes

@@ -1,0 +1,132 @@
+"""Tracks a deployment's rollout until it accepts connections."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, container_statuses, latest
+from sturdis.errors import ClusterError
+from sturdis.model.manifests import Manifest, is_ready
+from sturdis.text.units import shortened
+
+SPARE_SECONDS = 120.0
+"""Added to the startup budget: to stop the previous pod (30 s), attach the volume, pull images."""
+
+
+PATIENCE_SECONDS = 3.0
+"""How long a problem must last before it is reported, since many resolve themselves."""
+
+
+class Progress(Struct, frozen=True):
+    """The progress of a deployment that is not ready yet."""
+
+    seconds: float
+    """Seconds since the deployment was applied."""
+    stage: str
+    """What the rollout is waiting for, in a few words."""
+    troubles: tuple[Trouble, ...]
+    """The problems that keep it from becoming ready."""
+
+    def overdue(self, code: str, what: str, do: str) -> ClusterError:
+        """Return the timeout error. The advice is the first problem's, or `do` if there is none."""
+        why = "\n".join(f"{trouble.what}: {trouble.why}" for trouble in self.troubles)
+        do = self.troubles[0].do if self.troubles else do
+        return ClusterError(code, what, why=why or self.stage, do=do)
+
+
+class TroubleTimer:
+    """Remembers when each problem first appeared, to filter out transient ones."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def lasting(self, troubles: Sequence[Trouble], seconds: float) -> tuple[Trouble, ...]:
+        """Return the problems that have lasted `PATIENCE_SECONDS`; `seconds` is the time now."""
+        keys = {trouble.about for trouble in troubles}
+        self._since = {key: self._since.get(key, seconds) for key in keys}
+        return tuple(
+            trouble
+            for trouble in troubles
+            if seconds - self._since[trouble.about] >= PATIENCE_SECONDS
+        )
+
+
+def serves(state: DeploymentState) -> bool:
+    """Return whether a pod of the latest revision accepts connections."""
+    stateful_set, pod = state.stateful_set, state.pod
+    if stateful_set is None or pod is None or pod["metadata"].get("deletionTimestamp"):
+        return False
+    return is_observed(stateful_set) and is_current(stateful_set, pod) and is_ready(pod)
+
+
+def is_available(state: DeploymentState) -> bool:
+    """Return whether the deployment serves, and every pod has passed its `minReadySeconds`.
+
+    Before that, the sentinels may not know any replica that they could promote.
+    """
+    if not serves(state) or state.stateful_set is None:
+        return False
+    spec, status = state.stateful_set["spec"], state.stateful_set.get("status") or {}
+    steady = status.get("availableReplicas", 0) >= spec.get("replicas", 1)
+    return steady or not spec.get("minReadySeconds")
+
+
+def is_observed(stateful_set: Manifest) -> bool:
+    """Return whether Kubernetes has processed the latest change of a StatefulSet."""
+    observed = (stateful_set.get("status") or {}).get("observedGeneration", 0)
+    return bool(observed >= stateful_set["metadata"].get("generation", 1))
+
+
+def stage(state: DeploymentState) -> str:
+    """Return what the rollout is waiting for, in a few words."""
+    stateful_set, pod = state.stateful_set, state.pod
+    if stateful_set is None or not is_observed(stateful_set):
+        return "Kubernetes has not processed the StatefulSet yet"
+    if pod is None:
+        return "the pod has not been created yet"
+    if pod["metadata"].get("deletionTimestamp"):
+        return "the previous pod is terminating"
+    if not is_current(stateful_set, pod):
+        return "the previous pod has not been replaced yet"
+    return _pod_stage(state, pod)
+
+
+def _pod_stage(state: DeploymentState, pod: Manifest) -> str:
+    claim, node = state.claim, pod["spec"].get("nodeName")
+    if claim is not None and (claim.get("status") or {}).get("phase") != "Bound":
+        return f"claim {claim['metadata']['name']} is waiting for a volume"
+    if not node:
+        return "the pod is waiting for a node"
+    if serves(state):
+        return "the sentinels do not know all replicas yet"
+    waiting = [_container_trouble(state, pod, status) for status in container_statuses(pod)]
+    return "; ".join(filter(None, waiting)) or f"the pod is starting on {node}"
+
+
+def _container_trouble(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
+    """Return what one container is waiting for; empty if it is ready."""
+    name, phase = status["name"], status.get("state") or {}
+    if status.get("ready"):
+        return ""
+    if "waiting" in phase:
+        event = latest(state, pod, "Pulling", "Pulled", container=name)
+        if event is not None and event["reason"] == "Pulling":
+            return f"container {name}: {event['message'].lower()}"
+        return f"container {name}: {phase['waiting'].get('reason', 'waiting')}"
+    if "terminated" in phase:
+        return f"container {name} has exited"
+    event = latest(state, pod, "Unhealthy", container=name)
+    if status.get("started"):
+        return f"container {name} is not ready"
+    why = f": {shortened(' '.join(event['message'].split()), 100)}" if event is not None else ""
+    return f"container {name} is starting{why}"
+
+
+REVISION = "controller-revision-hash"
+"""Label of a pod with its StatefulSet's revision."""
+
+
+def is_current(stateful_set: Manifest, pod: Manifest) -> bool:
+    """Return whether a pod has the latest revision of its StatefulSet."""
+    revision = (pod["metadata"].get("labels") or {}).get(REVISION)
+    return bool(revision) and revision == (stateful_set.get("status") or {}).get("updateRevision")

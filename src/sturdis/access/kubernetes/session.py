@@ -1,0 +1,278 @@
+"""HTTP requests to the API server of one context, and their errors."""
+
+import json
+import socket
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+import httpx2
+
+from sturdis.access.kubernetes import errors, kubeconfig
+from sturdis.access.kubernetes.transport import Transport
+from sturdis.errors import ClusterError
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import Kind, Manifest, Ref
+
+CONNECT_SECONDS = 5.0
+"""Longest wait for a connection, for instance to a cluster behind a VPN that is off."""
+
+JSON = "application/json"
+
+ANSWER_SECONDS = 30.0
+"""Longest wait for an answer: as long as an admission webhook may take."""
+
+BUSY_SECONDS = 30.0
+"""Time limit for retrying a request that the API server answers with Retry-After."""
+
+
+class Session:
+    """An HTTP client for the API server of one context.
+
+    Args:
+        context: A context of the kubeconfig; None: the current one.
+        commands: Commands that errors suggest; the context is added to them.
+
+    Raises:
+        ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
+    """
+
+    def __init__(self, context: str | None, commands: Commands) -> None:
+        self.config = kubeconfig.load(context)
+        self.commands = replace(commands, context=self.config.name)
+        self.server = self.config.cluster.server
+        timeout = httpx2.Timeout(ANSWER_SECONDS, connect=CONNECT_SECONDS)
+        try:
+            self._http = httpx2.Client(
+                base_url=self.server,
+                transport=Transport(self.config, self.commands),
+                timeout=timeout,
+                trust_env=False,  # the transport reads the proxy variables, as kubectl does
+            )
+        except (OSError, ValueError, httpx2.InvalidURL) as error:
+            raise kubeconfig.unusable(f"server: {error}") from error
+        self.warnings: list[str] = []
+        """Warnings of the API server, in their order."""
+        self._lock = threading.Lock()
+        self._requests = 0
+        self._streams: set[socket.socket] = set()
+        self._closed = threading.Event()
+
+    def close(self) -> None:
+        """Interrupt all streams, and close the connections."""
+        with self._lock:
+            self._closed.set()
+            is_idle = not self._requests
+            for stream in self._streams:
+                with suppress(OSError):
+                    # SSLSocket's own method would remove TLS while another thread reads.
+                    socket.socket.shutdown(stream, socket.SHUT_RDWR)
+        if is_idle:
+            self._http.close()
+
+    @contextmanager
+    def _request(self) -> Iterator[None]:
+        """Keep the connections open during the block; after `close`, the last block closes them.
+
+        If a socket were closed while a thread uses it, its descriptor could be reused for another
+        file, and TLS would write its alert there.
+        """
+        with self._lock:
+            if self._closed.is_set():
+                raise errors.lost(self.server, ConnectionError("closed by this program"))
+            self._requests += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._requests -= 1
+                is_last = self._closed.is_set() and not self._requests
+            if is_last:
+                self._http.close()
+
+    @contextmanager
+    def stream(self, where: str, **request: Any) -> Iterator[httpx2.Response]:
+        """Yield a streaming GET response, which `close` can interrupt from another thread.
+
+        Args:
+            where: The path.
+            request: Further arguments of the HTTP client.
+
+        Raises:
+            ClusterError: The connections were closed.
+            httpx2.HTTPError: The API server cannot be reached, or the connection broke.
+        """
+        with self._request(), self._http.stream("GET", where, **request) as response:
+            sock = response.extensions["network_stream"].get_extra_info("socket")
+            with self._lock:
+                self._streams.add(sock)
+                was_closed = self._closed.is_set()
+            try:
+                if was_closed:
+                    raise httpx2.ReadError("the connection was closed by this program")
+                yield response
+            finally:
+                with self._lock:
+                    self._streams.discard(sock)
+
+    def json(
+        self,
+        verb: str,
+        ref: Ref,
+        *,
+        params: Mapping[str, str] | None = None,
+        body: Manifest | None = None,
+        content_type: str = "application/json",
+        named: Ref | None = None,
+    ) -> Manifest:
+        """Send a request for an object or a kind, and return the answer.
+
+        Args:
+            verb: What to do, as RBAC names it.
+            ref: The object; without a name, its kind.
+            params: Parameters of the URL.
+            body: The content.
+            content_type: Its type.
+            named: The object that an error names; None: `ref`.
+
+        Raises:
+            ClusterError: It is refused, or not answered.
+        """
+        method = {"list": "GET", "create": "POST"}.get(verb, verb.upper())
+        content = None if body is None else json.dumps(body).encode()
+        headers = {} if body is None else {"Content-Type": content_type}
+        response = self.send(
+            method, path(ref), verb, named or ref, params=params, content=content, headers=headers
+        )
+        return self._object(response, "kind")
+
+    def document(self, where: str, key: str) -> Manifest:
+        """Return a discovery document, such as /version, which must contain `key`.
+
+        Raises:
+            ClusterError: It is refused, or not answered.
+        """
+        return self._object(self.send("GET", where, "get", where), key)
+
+    def _object(self, response: httpx2.Response, key: str) -> Manifest:
+        try:
+            answer = response.json()
+        except ValueError as error:
+            raise self._no_api(response) from error
+        if not isinstance(answer, dict) or key not in answer:
+            raise self._no_api(response)
+        return answer
+
+    def _no_api(self, response: httpx2.Response) -> ClusterError:
+        """Return the error that something else answers, such as a proxy's login page."""
+        kind = response.headers.get("Content-Type", "no content type")
+        return ClusterError(
+            "cluster.unreachable",
+            f"{self.server} answers, but is not an API server",
+            why=f"it sent status {response.status_code} and {kind} instead of a Kubernetes object",
+            do=f"{self.commands.kubectl('cluster-info', namespace='')}    tests the connection; "
+            "check the server's address in the kubeconfig",
+        )
+
+    def send(
+        self, method: str, where: str, verb: str, what: Ref | str, **request: Any
+    ) -> httpx2.Response:
+        """Send a request, and return the response.
+
+        Args:
+            method: The HTTP method.
+            where: The path.
+            verb: What an error says was requested.
+            what: The object that an error names.
+            request: Further arguments of the HTTP client.
+
+        Raises:
+            ClusterError: It is refused, or not answered.
+        """
+        until = time.monotonic() + BUSY_SECONDS
+        while True:
+            try:
+                with self._request():
+                    response = self._http.request(method, where, **request)
+            except httpx2.HTTPError as error:
+                raise self._broken(error) from error
+            except (OSError, ValueError) as error:  # SSL_CERT_FILE, or a host that IDNA refuses
+                raise errors.unreachable(self.server, error, self.commands) from error
+            if (seconds := errors.retry_after(response, until)) is None:
+                break
+            self._closed.wait(seconds)
+        self.warnings += map(_warning, response.headers.get_list("Warning"))
+        if response.is_error:
+            raise self._refused(response, verb, what)
+        return response
+
+    def lines(
+        self, ref: Ref, params: Mapping[str, str], verb: str, seconds: float
+    ) -> Iterator[str]:
+        """Yield the lines of a streaming response, such as a watch, that lasts `seconds`.
+
+        Raises:
+            ClusterError: It is refused, or breaks off.
+        """
+        limit = httpx2.Timeout(seconds + ANSWER_SECONDS, connect=CONNECT_SECONDS)
+        until = time.monotonic() + BUSY_SECONDS
+        try:
+            while True:
+                with self.stream(path(ref), params=params, timeout=limit) as response:
+                    if (pause := errors.retry_after(response, until)) is None:
+                        yield from self._lines(response, verb, ref)
+                        return
+                self._closed.wait(pause)
+        except httpx2.HTTPError as error:
+            raise self._broken(error) from error
+
+    def _lines(self, response: httpx2.Response, verb: str, ref: Ref) -> Iterator[str]:
+        if response.is_error:
+            response.read()
+            raise self._refused(response, verb, ref)
+        if not response.headers.get("Content-Type", "").startswith(JSON):
+            raise self._no_api(response)
+        yield from response.iter_lines()
+
+    def _broken(self, error: httpx2.HTTPError) -> ClusterError:
+        if isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout):
+            return errors.unreachable(self.server, error, self.commands)
+        return errors.lost(self.server, error)
+
+    def _refused(self, response: httpx2.Response, verb: str, what: Ref | str) -> ClusterError:
+        try:
+            answer = response.json()
+        except ValueError:
+            answer = {}
+        status = answer if isinstance(answer, dict) else {}
+        return errors.refused(response.status_code, status, verb, what, self.commands)
+
+
+def root(kind: Kind) -> str:
+    """Return the path of a kind's group and version."""
+    return f"/apis/{kind.group}/{kind.version}" if kind.group else f"/api/{kind.version}"
+
+
+def path(ref: Ref) -> str:
+    """Return the API path of an object, or of its collection if `ref` has no name."""
+    within = f"/namespaces/{ref.namespace}" if ref.namespace and ref.kind.namespaced else ""
+    name = f"/{ref.name}" if ref.name else ""
+    return f"{root(ref.kind)}{within}/{ref.kind.plural}{name}"
+
+
+def selecting(labels: Mapping[str, str] | None, fields: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the label and field selector parameters of a list or watch."""
+
+    def joined(table: Mapping[str, str]) -> str:
+        return ",".join(f"{key}={value}" for key, value in table.items())
+
+    chosen = {"labelSelector": joined(labels or {}), "fieldSelector": joined(fields or {})}
+    return {key: value for key, value in chosen.items() if value}
+
+
+def _warning(header: str) -> str:
+    """Return the text of a header such as `299 - "text"`."""
+    return header.partition(' "')[2].rstrip('"').replace('\\"', '"') or header

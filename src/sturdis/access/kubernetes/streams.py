@@ -1,0 +1,334 @@
+"""Streams to a pod through the API server, and programs that run in its containers."""
+
+import base64
+import functools
+import json
+import os
+import secrets
+import selectors
+import ssl
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+
+import httpcore2
+import httpx2
+from httpcore2 import NetworkStream
+from wsproto import ConnectionType
+from wsproto.connection import Connection
+from wsproto.events import BytesMessage, CloseConnection, Message, Ping
+from wsproto.utilities import LocalProtocolError
+
+from sturdis.access.kubernetes import errors, session
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.errors import ClusterError
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import Ref
+
+PROTOCOL = "v4.channel.k8s.io"
+"""The protocol that multiplexes the channels; API servers support it since Kubernetes 1.4."""
+
+HANDSHAKE_SECONDS = 10.0
+"""Longest wait for the API server, the kubelet, and the first bytes."""
+
+READ_BYTES = 1 << 16
+
+
+@dataclass
+class Stream:
+    """The frames of a WebSocket; the caller reads and writes its connection, `network`."""
+
+    network: NetworkStream
+    _frames: Connection
+    _part: bytes = b""
+
+    def encode(self, channel: int, data: bytes) -> bytes:
+        """Return the frame that sends `data` on a channel."""
+        return self._frames.send(BytesMessage(bytes((channel,)) + data))
+
+    def close_frame(self) -> bytes:
+        """Return the frame that closes the stream; empty if it is closed."""
+        try:
+            return self._frames.send(CloseConnection(code=1000))
+        except LocalProtocolError:
+            return b""
+
+    def decode(self, data: bytes) -> tuple[list[tuple[int, bytes]], bytes, bool]:
+        """Decode received bytes.
+
+        Returns:
+            The messages, each with its channel; bytes to send back; whether the stream has ended.
+        """
+        messages, answer, ended = [], b"", not data
+        self._frames.receive_data(data or None)
+        for event in self._frames.events():
+            if isinstance(event, Ping):
+                answer += self._frames.send(event.response())
+            elif isinstance(event, CloseConnection):
+                ended = True
+            elif isinstance(event, Message):
+                self._part += event.data if isinstance(event.data, bytes) else event.data.encode()
+                if event.message_finished and self._part:
+                    messages.append((self._part[0], self._part[1:]))
+                if event.message_finished:
+                    self._part = b""
+        return messages, answer, ended
+
+
+@contextmanager
+def open_stream(
+    cluster: Cluster, pod: Ref, part: str, params: Sequence[tuple[str, str]]
+) -> Iterator[Stream]:
+    """Yield a WebSocket to a pod's subresource, such as `exec`, and close it after the block.
+
+    Raises:
+        ClusterError: The API server or the kubelet refuses it.
+    """
+    where = f"pods/{part} of {pod.name}"
+    try:
+        with cluster.stream(
+            f"{session.path(pod)}/{part}",
+            params=list(params),
+            headers=_handshake(),
+            timeout=HANDSHAKE_SECONDS,
+        ) as response:
+            if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS:
+                answer = _parsed(response.read())
+                raise errors.refused(response.status_code, answer, "get", where, cluster.commands)
+            yield Stream(response.extensions["network_stream"], Connection(ConnectionType.CLIENT))
+    except httpx2.TransportError as error:
+        raise errors.unreachable(cluster.server, error, cluster.commands) from error
+
+
+def _handshake() -> dict[str, str]:
+    return {
+        "Connection": "Upgrade",
+        "Upgrade": "websocket",
+        "Sec-WebSocket-Key": base64.b64encode(secrets.token_bytes(16)).decode(),
+        "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Protocol": PROTOCOL,
+    }
+
+
+def _parsed(body: bytes) -> dict[str, object]:
+    try:
+        answer = json.loads(body)
+    except ValueError:
+        return {"message": body.decode(errors="replace").strip()}
+    return answer if isinstance(answer, dict) else {"message": str(answer)}
+
+
+STDOUT, STDERR, ENDING = 1, 2, 3
+"""Channels: the program's output, and how it ended."""
+
+MOST_BYTES = 16 << 20
+"""Maximum size of a program's output."""
+
+NOT_KNOWN = -1
+"""The status of a program that failed without an exit status, or was left running."""
+
+
+@dataclass(frozen=True)
+class ProgramResult:
+    """A program that ended, and what it wrote."""
+
+    status: int
+    out: bytes
+    err: bytes
+
+
+def run_program(
+    cluster: Cluster,
+    pod: Ref,
+    container: str,
+    command: Sequence[str],
+    *,
+    seconds: float,
+    line: bytes | None = None,
+) -> ProgramResult:
+    """Run a program, and return its output.
+
+    Args:
+        cluster: The cluster.
+        pod: The pod.
+        container: The container's name.
+        command: The program and its arguments, without a shell.
+        seconds: The timeout. The program is left running after it.
+        line: A line for its standard input. Unlike arguments, it does not reach the audit log.
+
+    Raises:
+        ClusterError: The user may not do that, the container is not running, or time ran out.
+    """
+    params = [("command", word) for word in command]
+    params += [("container", container), ("stdout", "true"), ("stderr", "true")]
+    if line is not None:
+        params.append(("stdin", "true"))
+    output = {STDOUT: b"", STDERR: b"", ENDING: b""}
+    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
+    deadline = time.monotonic() + seconds
+    with open_stream(cluster, pod, "exec", params) as stream:
+        unsent = b"" if line is None else stream.encode(STDIN, line + b"\n")
+        ended = False
+        while not ended and not output[ENDING]:
+            try:
+                remaining = max(0.001, deadline - time.monotonic())
+                if unsent:
+                    stream.network.write(unsent, timeout=remaining)
+                    unsent = b""
+                received = stream.network.read(READ_BYTES, timeout=remaining)
+                messages, answer, ended = stream.decode(received)
+                stream.network.write(answer, timeout=remaining)
+            except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
+                raise errors.lost(cluster.server, error) from error
+            for channel, data in messages:
+                output[channel] = output.get(channel, b"") + data
+            if sum(map(len, output.values())) > MOST_BYTES:
+                raise make_error(f"it wrote more than {MOST_BYTES >> 20} MiB")
+    return ProgramResult(exit_status(output[ENDING], make_error), output[STDOUT], output[STDERR])
+
+
+def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
+    """Return a program's exit status.
+
+    Args:
+        ending: The message on the channel `ENDING`.
+        because: Returns the error for a reason.
+
+    Raises:
+        ClusterError: `cluster.refused`: it did not start, or did not end.
+    """
+    if not ending:
+        raise because("the stream ended before the program did")
+    status = json.loads(ending)
+    if status.get("status") == "Success":
+        return 0
+    if status.get("reason") != "NonZeroExitCode":
+        raise because(str(status.get("message", "")).strip())
+    causes = (status.get("details") or {}).get("causes") or ()
+    codes = (cause.get("message", "") for cause in causes if cause.get("reason") == "ExitCode")
+    return next((int(code) for code in codes if code.isdecimal()), NOT_KNOWN)
+
+
+def exec_failed(commands: Commands, pod: Ref, container: str, why: str) -> ClusterError:
+    """Return the error that a program could not be run in a container."""
+    same = ("exec", pod.name, "-c", container, "--", "true")
+    return ClusterError(
+        "cluster.refused",
+        f"cannot run a program in container {container} of {pod.name}",
+        why=why,
+        do=f"{commands.kubectl(*same, namespace=pod.namespace)}    does the same",
+    )
+
+
+STDIN = 0
+"""Channel of the program's input."""
+
+
+def attach_program(
+    cluster: Cluster,
+    pod: Ref,
+    container: str,
+    command: Sequence[str],
+    *,
+    given: int,
+    wrote: Callable[[int, bytes], None],
+    last: bytes | None = None,
+    terminal: bool = False,
+) -> int:
+    """Run a program with input until it ends, and return its exit status.
+
+    Args:
+        cluster: The cluster.
+        pod: The pod.
+        container: The container's name.
+        command: The program and its arguments, without a shell.
+        given: The file descriptor that the program's input is read from.
+        wrote: Called with `STDOUT` or `STDERR`, and what the program wrote there.
+        last: Sent when `given` ends. None: the program is left running then, and the status is
+            `NOT_KNOWN`.
+        terminal: Whether the program gets a terminal; all its output is then `STDOUT`.
+
+    Raises:
+        ClusterError: The user may not do that, the container is not running, or the connection
+            broke.
+    """
+    options = {"container": container, "stdin": "true", "stdout": "true"}
+    options["tty" if terminal else "stderr"] = "true"
+    params = [*(("command", word) for word in command), *options.items()]
+    with open_stream(cluster, pod, "exec", params) as stream:
+        program = _AttachedProgram(stream, given, wrote, last)
+        try:
+            program.run()
+        except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
+            raise errors.lost(cluster.server, error) from error
+    if program.is_left:
+        return NOT_KNOWN
+    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
+    return exit_status(program.ending, make_error)
+
+
+class _AttachedProgram:
+    """Relays a remote program's input and output, in one thread, until either side closes."""
+
+    def __init__(
+        self,
+        stream: Stream,
+        input_fd: int,
+        on_output: Callable[[int, bytes], None],
+        final_input: bytes | None,
+    ) -> None:
+        self._stream = stream
+        self._input_fd = input_fd
+        self._on_output = on_output
+        self._final_input = final_input
+        self.ending = b""
+        self.is_left = False
+        """Whether the program was left running."""
+
+    def run(self) -> None:
+        remote = self._stream.network.get_extra_info("socket")
+        ended = self._receive()  # the handshake may have read more than its answer
+        with selectors.DefaultSelector() as selector:
+            selector.register(remote, selectors.EVENT_READ)
+            selector.register(self._input_fd, selectors.EVENT_READ)
+            while not (ended or self.ending or self.is_left):
+                for key, _events in selector.select():
+                    if key.fileobj is remote:
+                        ended = self._receive() or self._receive_buffered(remote)
+                    elif not self._send_input():
+                        selector.unregister(self._input_fd)
+
+    def _send_input(self) -> bool:
+        """Send the available input. Return False at its end."""
+        data = os.read(self._input_fd, READ_BYTES)
+        if not data and self._final_input is None:
+            self.is_left = True
+            self._write(self._stream.close_frame())
+        elif data or self._final_input:
+            self._write(self._stream.encode(STDIN, data or self._final_input or b""))
+        return bool(data)
+
+    def _receive_buffered(self, remote: object) -> bool:
+        """Read data buffered by TLS, which `select` misses. Return whether the stream ended."""
+        while isinstance(remote, ssl.SSLSocket) and remote.pending():
+            if self._receive():
+                return True
+        return False
+
+    def _receive(self) -> bool:
+        """Receive output and pass it on. Return whether the stream ended."""
+        arrived = self._stream.network.read(READ_BYTES, timeout=HANDSHAKE_SECONDS)
+        messages, answer, ended = self._stream.decode(arrived)
+        if answer:
+            self._write(answer)
+        for channel, data in messages:
+            if channel == ENDING:
+                self.ending += data
+            elif channel in {STDOUT, STDERR} and data:
+                self._on_output(channel, data)
+        return ended
+
+    def _write(self, frame: bytes) -> None:
+        self._stream.network.write(frame, timeout=HANDSHAKE_SECONDS)

@@ -1,0 +1,172 @@
+"""The HTTP transport to an API server: TLS, proxy, credentials and impersonation.
+
+Every request passes through here, so watches, exec and port-forward have the same identity and
+route as plain requests.
+"""
+
+import os
+import re
+import ssl
+import tempfile
+import threading
+from http import HTTPStatus
+from urllib.parse import quote
+
+import httpx2
+
+from sturdis.access import certificates
+from sturdis.access.kubernetes import errors, proxies
+from sturdis.access.kubernetes.credentials import CredentialCache, Credentials, authorities
+from sturdis.access.kubernetes.kubeconfig import unusable
+from sturdis.access.kubernetes.kubeconfig_entries import ClusterEntry, Selection, UserEntry
+from sturdis.model.commands import Commands
+
+PROXY_SCHEMES = ("http", "https", "socks5", "socks5h")
+
+_PEM_CERTIFICATE = re.compile(
+    rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL
+)
+
+
+class Transport(httpx2.BaseTransport):
+    """Sends requests as the kubeconfig's context says.
+
+    Raises:
+        ClusterError: `cluster.kubeconfig`; from a request also `cluster.unreachable`.
+    """
+
+    def __init__(self, selection: Selection, commands: Commands) -> None:
+        self._cluster = selection.cluster
+        self._commands = commands
+        self._credentials = CredentialCache(selection)
+        self._impersonation = impersonation_headers(selection.user)
+        self._proxy = _proxy(selection.cluster)
+        self._lock = threading.Lock()
+        self._pools: dict[bytes, httpx2.HTTPTransport] = {}
+        """A connection pool for each client certificate. Old pools may still have open streams."""
+
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        """Send a request; after a 401, once more if there are newer credentials."""
+        used = self._credentials.get()
+        response = self._send(request, used)
+        if response.status_code != HTTPStatus.UNAUTHORIZED:
+            return response
+        response.read()  # frees the connection: a plugin may prompt for long, or fail
+        fresh = self._credentials.get(refused=used)
+        return response if fresh == used else self._send(request, fresh)
+
+    def close(self) -> None:
+        """Close all connections."""
+        with self._lock:
+            for pool in self._pools.values():
+                pool.close()
+
+    def _send(self, request: httpx2.Request, credentials: Credentials) -> httpx2.Response:
+        headers = httpx2.Headers([*request.headers.raw, *self._impersonation])
+        if credentials.authorization:
+            headers["Authorization"] = credentials.authorization
+        if self._cluster.disable_compression:
+            headers["Accept-Encoding"] = "identity"
+        extensions = {**request.extensions, "sni_hostname": self._cluster.tls_server_name or None}
+        signed = httpx2.Request(
+            request.method,
+            request.url,
+            headers=headers,
+            stream=request.stream,
+            extensions=extensions,
+        )
+        try:
+            return self._pool(credentials.certificate).handle_request(signed)
+        except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError) as error:
+            if self._proxy is None:
+                raise
+            route = f"{self._cluster.server} through the proxy {self._proxy.url}"
+            raise errors.unreachable(route, error, self._commands) from error
+
+    def _pool(self, certificate: bytes) -> httpx2.HTTPTransport:
+        with self._lock:
+            if certificate not in self._pools:
+                context = _tls_context(self._cluster, certificate)
+                try:
+                    pool = httpx2.HTTPTransport(verify=context, proxy=self._proxy)
+                except ImportError as error:
+                    raise unusable("a socks5 proxy-url needs the package socksio") from error
+                self._pools[certificate] = pool
+            return self._pools[certificate]
+
+
+def impersonation_headers(user: UserEntry) -> list[tuple[bytes, bytes]]:
+    """Return the headers that ask the API server to act as another user.
+
+    Raises:
+        ClusterError: `cluster.kubeconfig`.
+    """
+    headers = [("User", user.as_user)] if user.as_user else []
+    headers += [("Uid", user.as_uid)] if user.as_uid else []
+    headers += [("Group", group) for group in user.as_groups]
+    for key, values in user.as_user_extra.items():
+        # all characters that a header name allows, except %
+        escaped = quote(key, safe="!#$&'*+^`|")
+        headers += [(f"Extra-{escaped}", value) for value in values]
+    if headers and not user.as_user:
+        raise unusable("as-uid, as-groups and as-user-extra need a user to impersonate, in `as`")
+    if not all(value.strip().isprintable() for _, value in headers):
+        raise unusable("as, as-uid, as-groups or as-user-extra has a control character")
+    if user.as_user.isspace():  # an empty header would mean no impersonation
+        raise unusable("`as` names no user")
+    return [(f"Impersonate-{name}".encode(), value.strip().encode()) for name, value in headers]
+
+
+def _proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
+    text = cluster.proxy_url or proxies.from_environment(cluster.server, os.environ)
+    if not text:
+        return None
+    try:
+        url = httpx2.URL(text)
+    except httpx2.InvalidURL:
+        url = httpx2.URL()
+    if url.scheme not in PROXY_SCHEMES or not url.host:  # the text may hold a password
+        origin = "proxy-url" if cluster.proxy_url else "HTTPS_PROXY or HTTP_PROXY"
+        raise unusable(f"{origin} is not an http://, https:// or socks5:// URL")
+    if url.scheme != "https":
+        return httpx2.Proxy(url)
+    context = certificates.client_context()
+    _trust_cluster(context, cluster)  # kubectl verifies a proxy as it does the cluster
+    return httpx2.Proxy(url, ssl_context=context)
+
+
+def _tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLContext:
+    if cluster.certificate_authority or cluster.certificate_authority_data:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trusts these alone, as kubectl does
+    else:
+        context = httpx2.create_ssl_context()
+    _trust_cluster(certificates.relax(context), cluster)
+    if certificate:
+        _load_certificate(context, certificate)
+    return context
+
+
+def _trust_cluster(context: ssl.SSLContext, cluster: ClusterEntry) -> None:
+    if cluster.certificate_authority or cluster.certificate_authority_data:
+        blocks = b"\n".join(_PEM_CERTIFICATE.findall(authorities(cluster)))
+        try:
+            context.load_verify_locations(cadata=blocks.decode("ascii"))
+        except (ssl.SSLError, ValueError) as error:
+            raise unusable("certificate-authority holds no PEM certificate") from error
+    elif cluster.insecure_skip_tls_verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+
+
+def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
+    """Load a client certificate and its key; `ssl` reads them only from a file."""
+    try:
+        with tempfile.NamedTemporaryFile() as file:  # mode 0600, and removed at once
+            file.write(pem)
+            file.flush()
+            context.load_cert_chain(file.name, password="")
+    except ssl.SSLError as error:
+        why = "the client certificate and key are not a PEM pair, or the key has a pass phrase"
+        raise unusable(why) from error
+    except OSError as error:
+        raise unusable(f"the client certificate needs a temporary file: {error}") from error

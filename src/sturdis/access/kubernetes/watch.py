@@ -1,0 +1,174 @@
+"""Follows a deployment in a cluster until it serves."""
+
+import contextlib
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster, is_gone
+from sturdis.access.kubernetes.progress import Progress, TroubleTimer, serves
+from sturdis.access.kubernetes.troubles import (
+    DeploymentState,
+    Trouble,
+    container_statuses,
+    is_restoring,
+)
+from sturdis.errors import ClusterError
+from sturdis.model.manifests import CLAIM, EVENT, POD, STATEFUL_SET, Manifest, Ref
+from sturdis.model.render import archive, metadata
+from sturdis.model.spec import Spec
+
+TICK_SECONDS = 1.0
+"""Longest time between two states that are yielded, even if nothing has changed."""
+
+
+def wait(
+    states: Iterable[DeploymentState],
+    is_done: Callable[[DeploymentState], bool],
+    explain: Callable[[DeploymentState], tuple[str, tuple[Trouble, ...]]],
+    waiting: Callable[[Progress], None],
+) -> DeploymentState | Progress:
+    """Wait until a deployment reaches a state.
+
+    Args:
+        states: Its states over time; the wait ends with them.
+        is_done: Returns whether a state is the wanted one.
+        explain: Returns what a state waits for in a few words, and its troubles.
+        waiting: Called with the progress for each state that is not the wanted one.
+
+    Returns:
+        The wanted state; or the progress when the time was over.
+    """
+    start, timer = time.monotonic(), TroubleTimer()
+    progress = Progress(0.0, *explain(DeploymentState()))
+    for state in states:
+        if is_done(state):
+            return state
+        progress = Progress(time.monotonic() - start, *explain(state))
+        waiting(replace(progress, troubles=timer.lasting(progress.troubles, progress.seconds)))
+    return progress
+
+
+def archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the archiver's newest pod that is not terminating; None if there is none.
+
+    Raises:
+        ClusterError: The user may not list pods, or the API server does not answer.
+    """
+    pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
+    staying = (pod for pod in pods if not pod["metadata"].get("deletionTimestamp"))
+    return max(staying, key=lambda pod: str(pod["metadata"]["creationTimestamp"]), default=None)
+
+
+@dataclass
+class DeploymentWatch:
+    """Watches the objects of a deployment, each kind in its own thread."""
+
+    cluster: Cluster
+    spec: Spec
+    seconds: float
+    member: int | None = None
+    """The ordinal of the only pod to watch, with its PVC; None watches all."""
+    _changes: "queue.SimpleQueue[Manifest | ClusterError]" = field(
+        default_factory=queue.SimpleQueue, init=False
+    )
+    _stopped: threading.Event = field(default_factory=threading.Event, init=False)
+    _logs: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
+    """By container name, the ID and last log lines of its latest terminated run."""
+
+    def scenes(self) -> Iterator[DeploymentState]:
+        """Yield the state at every change, and each second, until the time is over.
+
+        Raises:
+            ClusterError: The user may not watch the set or its pod, or the connection broke.
+        """
+        refs = [Ref(STATEFUL_SET, self.spec.name, self.spec.namespace)]
+        for number in self._numbers():
+            refs.append(Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace))
+            refs.append(Ref(CLAIM, metadata.claim_name(self.spec, number), self.spec.namespace))
+        for ref in (*refs, Ref(EVENT, "", self.spec.namespace)):
+            threading.Thread(target=self._watch, args=(ref,), daemon=True).start()
+        live = {
+            (ref.kind.kind, ref.name): manifest
+            for ref in refs
+            if (manifest := self.cluster.get(ref)) is not None
+        }
+        try:
+            yield from self._gathered(live)
+        finally:
+            self._stopped.set()
+
+    def _numbers(self) -> Sequence[int]:
+        return metadata.pod_numbers(self.spec) if self.member is None else (self.member,)
+
+    def _watch(self, ref: Ref) -> None:
+        watched = self.cluster.watch(
+            ref.kind, ref.namespace, name=ref.name or None, seconds=self.seconds
+        )
+        try:
+            for item in watched:
+                if self._stopped.is_set():
+                    return
+                self._changes.put({"kind": ref.kind.kind} | item)
+        except ClusterError as error:
+            if ref.kind in {STATEFUL_SET, POD}:  # the others only help to explain
+                self._changes.put(error)
+
+    def _gathered(self, live: dict[tuple[str, str], Manifest]) -> Iterator[DeploymentState]:
+        events: dict[str, Manifest] = {}
+        end = time.monotonic() + self.seconds
+        while (left := end - time.monotonic()) > 0:
+            for item in self._batch(min(left, TICK_SECONDS)):
+                if isinstance(item, ClusterError):
+                    raise item
+                if item["kind"] == EVENT.kind:
+                    events[item["metadata"]["uid"]] = item
+                elif is_gone(item):
+                    live.pop((item["kind"], item["metadata"]["name"]), None)
+                else:
+                    live[item["kind"], item["metadata"]["name"]] = item
+            yield self._state(live, tuple(events.values()))
+
+    def _state(
+        self, live: Mapping[tuple[str, str], Manifest], events: Sequence[Manifest]
+    ) -> DeploymentState:
+        """Return the state with the pod that is waited for: the last one that does not serve."""
+        state = DeploymentState()
+        for number in reversed(self._numbers()):
+            state = DeploymentState(
+                live.get((STATEFUL_SET.kind, self.spec.name)),
+                live.get((POD.kind, metadata.pod_name(self.spec, number))),
+                live.get((CLAIM.kind, metadata.claim_name(self.spec, number))),
+                events,
+            )
+            if not serves(state):
+                break
+        if state.pod is not None and is_restoring(state.pod):
+            with contextlib.suppress(ClusterError):  # it only helps to explain
+                state = replace(state, archiver=archiver_pod(self.cluster, self.spec))
+        return replace(state, logs=self._read_logs(state.pod))
+
+    def _batch(self, seconds: float) -> Iterator[Manifest | ClusterError]:
+        """Wait for a change, and yield all that have arrived by then."""
+        with contextlib.suppress(queue.Empty):
+            yield self._changes.get(timeout=seconds)
+            while True:
+                yield self._changes.get_nowait()
+
+    def _read_logs(self, pod: Manifest | None) -> dict[str, str]:
+        for status in () if pod is None else container_statuses(pod):
+            state, last = status.get("state") or {}, status.get("lastState") or {}
+            current, previous = state.get("terminated"), last.get("terminated")
+            ended = current or previous
+            cached_id = self._logs.get(status["name"], ("", ""))[0]
+            if pod is not None and ended and ended.get("containerID", "?") != cached_id:
+                self._logs[status["name"]] = (
+                    ended.get("containerID", "?"),
+                    kubernetes_pod.log(self.cluster, pod, status["name"], previous=not current),
+                )
+        return {name: text for name, (_run, text) in self._logs.items()}

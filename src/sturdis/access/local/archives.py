@@ -1,0 +1,95 @@
+"""Remembers the archive of each data folder, in the user's state folder.
+
+An empty folder is restored automatically from that archive only. Another may belong to a
+server that runs elsewhere, whose jobs would then run twice.
+"""
+
+import contextlib
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.access.local import running
+from sturdis.errors import ArchiveError, TargetError
+from sturdis.model import formats
+
+
+class KnownArchive(Struct, frozen=True):
+    """The archive of a data folder."""
+
+    store: str
+    """The store's address."""
+    chain: str
+    """The chain (a snapshot and the writes after it) that the folder's last server archived.
+
+    A later chain belongs to another server.
+    """
+    is_source: bool = False
+    """Whether the folder was restored from the archive, and has not written to it yet."""
+    format: int = formats.FIRST
+
+
+def remember(folder: Path, known: KnownArchive) -> None:
+    """Remember where the server on `folder` is archived; a failure to write is ignored.
+
+    Raises:
+        FormatError: `format.newer`: a newer record is not overwritten.
+    """
+    recall(folder)
+    with contextlib.suppress(OSError):
+        path = running.record_path("archives", folder)
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.write_bytes(msgspec.json.encode(known))
+
+
+def recall(folder: Path) -> KnownArchive | None:
+    """Return the archive of a folder; None: it is not known to have one.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        path = running.record_path("archives", folder)
+        content = path.read_bytes()
+        formats.require_readable(str(path), content)
+        return msgspec.json.decode(content, type=KnownArchive)
+    return None
+
+
+def of_running_up(target: str | None = None) -> str:
+    """Return the archive address of the `up` that runs `target`, or the default target.
+
+    Raises:
+        UsageError: `usage.address`.
+        TargetError: `target.ambiguous`.
+        ArchiveError: `archive.none`.
+    """
+    try:
+        up = running.resolve(target).running
+    except TargetError as error:
+        if error.code != "target.none":
+            raise
+        raise _no_store("only a running `up` has a default store, and none runs") from error
+    if up is None:
+        raise _no_store("only a server that `up` runs has a default store, and this is another")
+    if up.archive:
+        return up.archive
+    if earlier := recall(Path(up.at.data)):
+        return earlier.store
+    raise _no_store("the running `up` was started without --archive")
+
+
+def _no_store(why: str) -> ArchiveError:
+    do = "add the STORE that `archive run` writes to: a folder, or s3://BUCKET/PREFIX"
+    return ArchiveError("archive.none", "no store is named", why=why, do=do)
+
+
+def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the key files and the recipients that the `up` which runs `target` was given.
+
+    Raises:
+        TargetError: `target.none` or `target.ambiguous`.
+    """
+    up = running.resolve(target).running
+    return (up.key_files, up.recipients) if up else ((), ())

@@ -1,0 +1,471 @@
+"""A server's data folder: its creation, its locks, and the record of which server uses it.
+
+Besides the server's `appendonlydir/` it holds `redis.conf`, `server.json` (the server that last
+used it), `server.log`, `cut/` (tails that the AOF guard truncated) and two lock files.
+`sturdis.lock` is a flock(2) that the server inherits, so no second server can start while either
+process lives. `up.lock` is held by `up` alone; its holder may adopt a server that an earlier `up`
+left running.
+"""
+
+import contextlib
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from sturdis.access import system
+from sturdis.access.local import files, rights
+from sturdis.access.local.process import alive
+from sturdis.access.local.survey import survey
+from sturdis.errors import DataError
+from sturdis.model import formats
+from sturdis.model.aof import forms, guard
+from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.render import redis_conf
+from sturdis.model.servers import ServerRecord
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import listed
+
+AOF_FOLDER = guard.FOLDER
+CUT_FOLDER = guard.CUT_FOLDER
+RECORD = "server.json"
+UNFINISHED_RECORD = f"{RECORD}.new"
+GROUP_RECORD = "sentinel.json"
+"""In the folder of a Sentinel deployment, beside the data folders of its servers."""
+POSITION = "position"
+"""File in a backup copy that holds its stamp's term and sequence, and the bytes after it."""
+LOCK = "sturdis.lock"
+UP_LOCK = "up.lock"
+CONF = "redis.conf"
+LOG = "server.log"
+PREVIOUS_LOG = "server.previous.log"
+
+_OF_THE_SYSTEM = re.compile(
+    r"lost\+found|\.snapshots?|\.zfs|\.nfs.+|\.Trash.*|\.DS_Store|\._.*|\.Spotlight-V100"
+    r"|\.fseventsd|\.TemporaryItems|\.apdisk|@eaDir|#recycle|\.git(ignore|keep)"
+    r"|System Volume Information|\$RECYCLE\.BIN|desktop\.ini|Thumbs\.db"
+)
+"""Names that file systems, desktops, storage appliances and Git put into any folder."""
+
+NAMES_SHOWN = 3
+"""How many of the unexpected files an error names."""
+
+
+@dataclass(frozen=True)
+class Holder:
+    """The processes that hold a folder's lock, as recorded in the lock file."""
+
+    up: int
+    server: int | None = None
+    address: str = ""
+    socket: str = ""
+    """The server's private Unix socket; empty if it has none."""
+    format: int = formats.FIRST
+
+
+@dataclass(frozen=True)
+class DataFolder:
+    """A locked data folder. `close` releases it, and removes it if it is ephemeral."""
+
+    path: Path
+    up_lock: int
+    """File descriptor of `up.lock`."""
+    ephemeral: bool = False
+    left_behind: int | None = None
+    """Pid of a server that an earlier `up` left running, and that holds `sturdis.lock`."""
+    conf_name: str = CONF
+    locks: list[int] = field(default_factory=list, repr=False)
+    """File descriptor of `sturdis.lock`; empty until it is acquired."""
+
+    @property
+    def conf(self) -> Path:
+        """The path of the server's configuration."""
+        return self.path / self.conf_name
+
+    @property
+    def log(self) -> Path:
+        """The path of the server's log."""
+        return self.path / LOG
+
+    def write_conf(self, text: str) -> None:
+        """Write the server's configuration with mode 0600, since it may hold a password.
+
+        Raises:
+            DataError: `data.not_writable`; so do the other methods that write.
+        """
+        with refusing(self.path):
+            self.conf.unlink(missing_ok=True)
+            opened = os.open(self.conf, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(opened, "wb") as file:
+                file.write(text.encode(errors="surrogateescape"))
+
+    def replace_conf(self, text: str) -> None:
+        """Replace the configuration atomically, as a sentinel's is also its state."""
+        temporary = self.path / f"{self.conf_name}.new"
+        with refusing(self.path):
+            files.write_durably(temporary, text.encode(errors="surrogateescape"), private=True)
+            temporary.replace(self.conf)
+
+    def open_log(self, *, again: bool = False) -> BinaryIO:
+        """Open a log for the server, and keep the last run's as the previous one.
+
+        Within one run, a restarted server (`again`) continues the same log.
+        """
+        with refusing(self.path):
+            if os.path.lexists(self.log) and not again:
+                self.log.replace(self.path / PREVIOUS_LOG)
+            flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+            return os.fdopen(os.open(self.log, flags, 0o600), "ab")
+
+    def lock_for_server(self) -> int:
+        """Take the lock that the server inherits, and return its descriptor.
+
+        Raises:
+            DataError: `data.locked`.
+        """
+        if not self.locks:
+            self.locks.append(_take_lock(self.path, LOCK))
+        return self.locks[0]
+
+    def recreate(self) -> bool:
+        """Create and lock the folder again if it was removed or emptied; return whether it was."""
+        if (self.path / UP_LOCK).exists():
+            return False
+        with refusing(self.path):
+            self.path.mkdir(mode=0o700, exist_ok=True)
+        lock = _take_lock(self.path, UP_LOCK)
+        os.dup2(lock, self.up_lock, inheritable=False)
+        for stale in (lock, *self.locks):
+            os.close(stale)
+        self.locks.clear()
+        self.lock_for_server()
+        return True
+
+    @property
+    def holder_address(self) -> str:
+        """Address of the server that was started last; empty: not known."""
+        holder = _holder(self.path)
+        return holder.address if holder else ""
+
+    @property
+    def holder_socket(self) -> str:
+        """The private Unix socket of the last server started; empty if it has none."""
+        holder = _holder(self.path)
+        return holder.socket if holder else ""
+
+    @property
+    def fresh(self) -> bool:
+        """Whether no server has written data here yet."""
+        return not (self.path / AOF_FOLDER).exists()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether other users of this machine may list the folder, or open files in it."""
+        return bool(self.path.stat().st_mode & 0o077)
+
+    def record(self) -> ServerRecord | None:
+        """Read which server used the folder last; None: not known."""
+        return read_record(self.path)
+
+    def remember(self, record: ServerRecord) -> None:
+        """Atomically record which server uses the folder."""
+        temporary = self.path / UNFINISHED_RECORD
+        with refusing(self.path):
+            text = msgspec.json.format(msgspec.json.encode(record))
+            files.write_durably(temporary, text, private=True)
+            temporary.replace(self.path / RECORD)
+
+    def hold(self, holder: Holder) -> None:
+        """Write into the lock file who holds it."""
+        text = msgspec.json.encode(holder)
+        with refusing(self.path):
+            opened = os.open(self.path / LOCK, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
+            with os.fdopen(opened, "wb") as file:
+                file.write(text)
+
+    def close(self) -> None:
+        """Release the locks."""
+        if self.ephemeral:
+            shutil.rmtree(self.path, ignore_errors=True)
+        for lock in (*self.locks, self.up_lock):
+            os.close(lock)
+
+
+def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> DataFolder:
+    """Create the folder `path` (mode 0700) if it is missing, and lock it. Nothing in it is changed.
+
+    With `adopt`, a server that an earlier `up` left running there is accepted.
+
+    Raises:
+        DataError: `data.not_writable`: also a folder of another user; `data.foreign`,
+            `data.rdb_only`, `data.single_file` or `data.locked`.
+        FormatError: `format.newer`.
+    """
+    if {"\n", "\r"} & set(str(path)):
+        raise _invalid_name(path)
+    with refusing(path):
+        if not path.is_dir():
+            path.mkdir(mode=0o700, parents=True)
+        if rights.is_exposed(path):
+            raise _of_another(path, path.stat().st_uid)
+        refuse_newer(path / RECORD, path / LOCK)
+        if not (path / RECORD).exists():
+            _require_nothing_else(path)
+    folder = DataFolder(path, _take_lock(path, UP_LOCK), ephemeral)
+    try:
+        folder.lock_for_server()
+    except DataError as error:
+        holder = _holder(path) if adopt and error.code == "data.locked" else None
+        if not (holder and holder.server and alive(holder.server)):
+            os.close(folder.up_lock)
+            raise
+        return replace(folder, left_behind=holder.server)
+    try:
+        # No server of ours holds the lock, but a foreign one may be running there.
+        if not ephemeral:
+            forms.refuse_running(survey(path), _again(path))
+    except DataError:
+        folder.close()
+        raise
+    folder.hold(Holder(os.getpid()))
+    return folder
+
+
+def read_record(path: Path) -> ServerRecord | None:
+    """Read which server used the data folder `path` last; None: not known.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    refuse_newer(path / RECORD)
+    return files.read_value(path / RECORD, ServerRecord)
+
+
+def refuse_newer(*records: Path) -> None:
+    """Refuse JSON files of a newer format; missing or unreadable ones are left to their readers.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    for record in records:
+        with contextlib.suppress(OSError):
+            formats.require_readable(str(record), files.read_small(record, follow=False))
+
+
+def _again(path: Path) -> str:
+    return PLAIN.sturdis("up", "--data", str(path), "--server", "PATH")
+
+
+def is_group(path: Path) -> bool:
+    """Return whether a folder is that of a Sentinel deployment, even if its record is lost."""
+    return any(os.path.lexists(path / name) for name in (GROUP_RECORD, "sentinel-1"))
+
+
+def group_of(path: Path) -> Path | None:
+    """Return the folder of the Sentinel deployment that has its data in `path`; None: none has."""
+    for member in (path.absolute(), Path(os.path.realpath(path))):  # either may be the link
+        if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_group(member.parent):
+            return member.parent
+    return None
+
+
+def group_start(group: Path) -> str:
+    """Return the command that starts the Sentinel deployment in a folder."""
+    command = PLAIN.sturdis("up", "--data", str(group), "--spec", "FILE")
+    return f"{command}    with topology: sentinel in FILE"
+
+
+def is_served(path: Path) -> bool:
+    """Return whether the process that was started last on a folder still exists."""
+    holder = _holder(path)
+    return holder is not None and holder.server is not None and alive(holder.server)
+
+
+def is_held(path: Path) -> bool:
+    """Return whether another process holds the lock at `path`; nothing is changed."""
+    try:
+        lock = os.open(path, os.O_RDONLY | system.NO_FOLLOW | system.NO_WAIT)
+    except FileNotFoundError:
+        return False
+    try:
+        system.lock(lock, shared=True)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(lock)
+    return False
+
+
+def _take_lock(path: Path, name: str) -> int:
+    """Lock the file `name` in the folder `path`, creating it if needed; `up.lock` comes first.
+
+    Raises:
+        DataError: `data.locked` or `data.not_writable`.
+    """
+    system.require_posix("running a server")
+    import fcntl
+
+    with refusing(path):
+        opened = os.open(path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        # Move it above descriptor 2, since the server's standard streams get replaced.
+        lock = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, 3)
+        os.close(opened)
+    try:
+        system.lock(lock)
+    except OSError as error:
+        os.close(lock)
+        raise _locked(path, _holder(path), up_is_gone=name == LOCK) from error
+    return lock
+
+
+def open_temporary() -> DataFolder:
+    """Create and lock a new folder that `close` removes.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    with refusing(Path(os.environ.get("TMPDIR") or "/tmp")):  # noqa: S108  named in an error
+        path = Path(tempfile.mkdtemp(prefix="sturdis-"))
+    return open_folder(path, ephemeral=True)
+
+
+@contextlib.contextmanager
+def refusing(
+    path: Path,
+    *,
+    what: str = "the data folder {} cannot be used",
+    do: str = "",
+) -> Iterator[None]:
+    """Turn an OSError in the block into a `DataError` about the folder `path`.
+
+    Raises:
+        DataError: `data.not_writable`. Its headline is `what`, formatted with the path.
+    """
+    try:
+        yield
+    except OSError as error:
+        where = f": {error.filename}" if isinstance(error.filename, str) else ""
+        raise DataError(
+            "data.not_writable",
+            what.format(path),
+            why=f"{error.strerror}{where}",
+            do=do or f"make room or name another folder: {sturdis()} up --data DIR",
+        ) from error
+
+
+def require_named_server(folder: DataFolder, asked: str | None) -> None:
+    """Refuse data from an unknown server, unless the user names the server to run on it.
+
+    A backup copy made in a pod records no server, and any server that can read it may export it.
+
+    Raises:
+        DataError: `data.unknown_server`.
+    """
+    is_kept_copy = (folder.path / POSITION).exists()
+    if asked is None and not folder.fresh and folder.record() is None and not is_kept_copy:
+        raise DataError(
+            "data.unknown_server",
+            f"it is not known which server wrote the data in {folder.path}",
+            why=f"{RECORD} is missing or damaged, and another server's rewrite cannot be undone",
+            do=f"{_again(folder.path)}, with the server that wrote it",
+        )
+
+
+def _require_nothing_else(path: Path) -> None:
+    """Refuse a folder without our record that contains anything other than Redis data."""
+    contents = survey(path)
+    # If our own server holds the lock, `data.locked` is reported later.
+    if not is_held(path / LOCK):
+        forms.refuse_running(contents, _again(path))
+    names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
+    of_redis = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
+    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
+    if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
+        of_ours.add(CONF)  # Left by a start that was refused.
+    if unexpected := sorted(names - of_redis - of_ours):
+        raise _foreign(path, unexpected)
+    aof_folder = path / AOF_FOLDER
+    if not aof_folder.exists():  # Otherwise the AOF guard checks it.
+        forms.refuse_other_forms(contents)
+
+
+def is_of_the_system(name: str) -> bool:
+    """Return whether a file name belongs to the OS or a tool, such as `lost+found`."""
+    return _OF_THE_SYSTEM.fullmatch(name) is not None
+
+
+def _invalid_name(path: Path) -> DataError:
+    return DataError(
+        "data.not_writable",
+        f"the data folder {str(path)!r} cannot be used",
+        why="its name contains a line break, which servers do not support",
+        do=f"{sturdis()} up --data DIR, with another name",
+    )
+
+
+def _of_another(path: Path, owner: int) -> DataError:
+    take = shell_command("chown", "-R", str(os.geteuid()), str(path))
+    return DataError(
+        "data.not_writable",
+        f"the data folder {path} belongs to another user",
+        why=f"user {owner} could have the server write into files of yours, by links in the folder",
+        do=f"{sturdis()} up as that user, or with another folder; or {take}",
+    )
+
+
+def _foreign(path: Path, unexpected: Sequence[str]) -> DataError:
+    return DataError(
+        "data.foreign",
+        f"{path} holds other files",
+        why=f"found {listed(unexpected, NAMES_SHOWN)}",
+        do=f"{sturdis()} up --data DIR, with a new or empty folder",
+    )
+
+
+def _holder(path: Path) -> Holder | None:
+    """Return the lock's holder. Another user's lock file is ignored, as its pid gets signalled."""
+    with contextlib.suppress(OSError):
+        if (path / LOCK).lstat().st_uid == os.geteuid():
+            return files.read_value(path / LOCK, Holder)
+    return None
+
+
+def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError:
+    if holder is not None and holder.server is not None and up_is_gone:
+        return DataError(
+            "data.locked",
+            f"{path} is in use by a server that a killed `up` left running",
+            why=f"process {holder.server} still serves at {holder.address};"
+            f" kill {holder.server} makes it save its data and exit",
+            do=PLAIN.sturdis("up", "--data", str(path), "--adopt"),
+        )
+    owner = f"process {holder.up} {holder.address}".strip() if holder else "another process"
+    return DataError(
+        "data.locked",
+        f"{path} is in use",
+        why=f"{owner} holds {path / LOCK}",
+        do=f"use that server, or run another: {sturdis()} up --data DIR --port 6380 --metrics-port "
+        "9122",
+    )
+
+
+BYTES = 1 << 20
+"""How much of the log's end is read: some 10,000 lines."""
+
+
+def end(folder: Path) -> str:
+    """Return the end of the log in a data folder; empty: there is none, or it may not be read."""
+    try:
+        log = os.open(folder / LOG, os.O_RDONLY | system.NO_WAIT)  # it may be a pipe
+        with os.fdopen(log, "rb") as file:
+            size = file.seek(0, 2)
+            file.seek(max(0, size - BYTES))
+            return file.read().decode(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,134 @@
+"""Safe file access: durable writes, atomic replacement, and bounded reads."""
+
+import errno
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from sturdis.access import system
+from sturdis.errors import OutputError
+
+Value = TypeVar("Value")
+
+
+def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
+    """Write the file `path` and fsync it; `sync_folder` then makes its name durable.
+
+    Args:
+        path: The file.
+        content: All that is in it.
+        private: Whether it is for this user alone; else as the umask says.
+
+    Raises:
+        OSError: The system refused, or `path` is a link.
+    """
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | system.NO_FOLLOW
+    opened = os.open(path, flags, 0o600 if private else 0o666)
+    with os.fdopen(opened, "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+LONGEST_SMALL = 1 << 20
+"""Size limit in bytes for `read_small`."""
+
+
+def read_small(path: Path, *, follow: bool = True) -> bytes:
+    """Read a small, possibly untrusted file, such as a manifest.
+
+    Args:
+        path: The file.
+        follow: Whether it may be a link.
+
+    Raises:
+        OSError: It cannot be read, is a pipe or a device, or has more than `LONGEST_SMALL` bytes.
+    """
+    # without O_NONBLOCK, opening a pipe would wait for somebody who writes to it
+    opened = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
+    with os.fdopen(opened, "rb") as file:
+        if not stat.S_ISREG(os.fstat(opened).st_mode):
+            raise OSError(errno.EINVAL, "neither a pipe nor a device can be used", str(path))
+        text = file.read(LONGEST_SMALL + 1)
+    if len(text) > LONGEST_SMALL:
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
+    return text
+
+
+def is_private(folder: Path) -> bool:
+    """Return whether a folder is this user's, and no other user can look into it.
+
+    Raises:
+        OSError: It is not there.
+    """
+    status = folder.lstat()
+    is_ours = stat.S_ISDIR(status.st_mode) and status.st_uid == system.user_id()
+    return is_ours and not status.st_mode & 0o077
+
+
+def read_value(path: Path, kind: type[Value]) -> Value | None:
+    """Read a value from a JSON file; None: it is missing, damaged, a link or unreadable."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode(read_small(path, follow=False), type=kind)
+    return None
+
+
+def sync_folder(path: Path) -> None:
+    """Fsync a file, or a folder with the names in it.
+
+    Raises:
+        OSError: The system refused.
+    """
+    if not system.IS_POSIX and path.is_dir():
+        return  # Windows opens no folder; NTFS flushes its journal of names with the file
+    opened = os.open(path, os.O_RDONLY if system.IS_POSIX else os.O_RDWR)
+    try:
+        os.fsync(opened)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # Some file systems return EINVAL for any directory.
+            raise
+    finally:
+        os.close(opened)
+
+
+def write_whole(path: str, text: str) -> None:
+    """Write `text` to the file at `path` atomically, in UTF-8, with its own line ends.
+
+    Anything but a regular file, such as a pipe or /dev/stdout, is written to directly.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    try:
+        named = Path(path)
+        if path.startswith("/dev/") or (named.exists() and not named.is_file()):
+            named.write_text(text, encoding="utf-8")
+        else:
+            # Let the kernel check the link: it may refuse another user's link in /tmp.
+            if named.is_symlink():
+                os.close(os.open(named, os.O_WRONLY | os.O_CREAT, 0o666))
+            _replace(Path(os.path.realpath(path)), text)  # a link stays a link
+    except (OSError, ValueError) as error:
+        raise OutputError(
+            "output.file",
+            f"the file {path!r} could not be written",
+            why=getattr(error, "strerror", None) or str(error),
+            do="name a file in an existing folder that you can write to",
+        ) from error
+
+
+def _replace(destination: Path, text: str) -> None:
+    temporary = destination.with_name(f".{destination.name}.{os.getpid()}.new")
+    try:
+        temporary.unlink(missing_ok=True)
+        with temporary.open("x", encoding="utf-8", newline="") as file:  # never through a link
+            file.write(text)
+        temporary.replace(destination)
+    except OSError:
+        with suppress(OSError):
+            temporary.unlink()
+        raise

@@ -1,0 +1,167 @@
+"""Reads the replication position of a Sentinel member from its data files, read-only.
+
+The position comes from the stamp: a counter that Sturdis writes to the master, and that is
+replicated into each AOF (see `model/aof/stamp.py`). An increment is an incremental AOF file.
+"""
+
+import contextlib
+import mmap
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis.access.local import aof_guard, data_folder, files
+from sturdis.access.local.data_folder import AOF_FOLDER
+from sturdis.errors import DataError
+from sturdis.model import servers
+from sturdis.model.aof import guard, manifest
+from sturdis.model.aof import stamp as stamps
+from sturdis.model.aof.election import Holding, as_damaged
+from sturdis.model.aof.stamp import Stamp
+from sturdis.model.rdb import encoding
+
+IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
+"""A line of redis.conf; sentinels have the server rewrite it when they change its role."""
+
+END_BYTES = 64
+"""Bytes at a file's end that identify it: a base's checksum, or the last write."""
+
+_LIBRARY = re.compile(rb"\xf5(?=[\x40\xc3])")
+"""The RDB opcode of a function library, before a short or a compressed string."""
+
+_FRAMING = re.compile(
+    rb"#TS:\d+\r\n|\*2\r\n\$6\r\nSELECT\r\n\$\d\r\n\d+\r\n|\*1\r\n\$\d\r\n(?:MULTI|EXEC)\r\n"
+)
+"""Timestamps, SELECT, MULTI and EXEC: AOF bytes that differ between servers and are not data."""
+
+
+def read(folder: Path) -> Holding:
+    """Return the state and position of the data in a server's folder."""
+    aof_folder = folder / AOF_FOLDER
+    try:
+        try:
+            holding = _position(aof_folder, _verify(folder))
+        except DataError as error:
+            return as_damaged(claim(aof_folder), error.what)
+        record = aof_folder / guard.REPAIRED
+        if record.exists() and int(record.stat().st_mtime) >= holding.stamped[0]:
+            # It has not been master since the repair.
+            holding = structs.replace(holding, state="repaired")
+    except OSError as error:
+        return Holding("unseen", problem=f"{error.filename or folder}: {error.strerror}")
+    return structs.replace(holding, was_master=not was_replica(folder))
+
+
+def deleted_file(folder: Path) -> Path | None:
+    """Return a part of a running server's append-only file that is missing; None: none is."""
+    path = folder / AOF_FOLDER / guard.MANIFEST
+    try:
+        text = files.read_small(path)
+        parts = [path.with_name(os.fsdecode(entry.name)) for entry in manifest.parse(text).loaded]
+        missing = [part for part in parts if not part.exists()]
+        # A rewrite deletes the old parts after it has replaced the manifest.
+        return missing[0] if missing and files.read_small(path) == text else None
+    except FileNotFoundError:
+        return path
+    except (OSError, ValueError):
+        return None
+
+
+def closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
+    """Return the size and the end of each file that a server loads and never appends to."""
+    aof_folder, fingerprints = folder / AOF_FOLDER, {}
+    with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
+        listed = manifest.parse(files.read_small(aof_folder / guard.MANIFEST))
+        for entry in listed.loaded[: -1 if listed.increments else None]:
+            name = os.fsdecode(entry.name)
+            with (aof_folder / name).open("rb") as file:
+                size = file.seek(0, os.SEEK_END)
+                file.seek(max(0, size - END_BYTES))
+                fingerprints[name] = size, file.read()
+    return fingerprints
+
+
+def was_replica(folder: Path) -> bool:
+    """Return whether a server's redis.conf shows that it was a replica when it ran last."""
+    with contextlib.suppress(OSError):
+        return bool(IS_REPLICA.search((folder / data_folder.CONF).read_text(errors="replace")))
+    return False
+
+
+def _verify(folder: Path) -> int | None:
+    """Return the offset at which the guard would truncate the AOF; None if it is intact.
+
+    Raises:
+        DataError: No server would load the files.
+    """
+    aof_folder = folder / AOF_FOLDER
+    listed = aof_guard.read_manifest(folder, aof_folder)
+    if listed is None:
+        return None
+    if (
+        listed.base is not None
+        and (base := aof_folder / os.fsdecode(listed.base.name)).suffix == ".rdb"
+    ):
+        if servers.format_of(aof_guard.ends(base)[0]) is None:
+            raise guard.lost_base(str(base))
+        if not (verdict := aof_guard.verify_rdb(base)).intact:
+            raise guard.lost_base(str(base), verdict.problem)
+    cut = aof_guard.find_cut(aof_folder, listed)
+    return None if cut is None else cut.offset
+
+
+def claim(parts: Path) -> Holding:
+    """Return the position that the files claim, unverified: earlier writes may be missing."""
+    with contextlib.suppress(OSError, ValueError):
+        if parts.exists():
+            return _position(parts, None)
+        with parts.with_name(guard.SNAPSHOT).open("rb") as snapshot:
+            stamp = _stamp_in_base(snapshot.read(stamps.LIBRARY_BYTES))
+        return Holding("damaged", stamp, is_exact=False)
+    return Holding("damaged")
+
+
+def _position(parts: Path, cut: int | None) -> Holding:
+    if not (parts / guard.MANIFEST).exists():
+        return Holding("empty")
+    listed = manifest.parse(files.read_small(parts / guard.MANIFEST))
+    paths = [parts / os.fsdecode(entry.name) for entry in listed.loaded]
+    written = max((int(path.stat().st_mtime) for path in paths), default=0)
+    stamp, after = _last_stamp(paths[listed.base is not None :], cut)
+    is_exact = True
+    if stamp is None and listed.base is not None:
+        with paths[0].open("rb") as base:
+            head = base.read(stamps.LIBRARY_BYTES)
+        stamp, is_exact = _stamp_in_base(head), not head or servers.is_empty(head)
+    is_empty = stamp is None and is_exact and not after
+    return Holding("empty" if is_empty else "whole", stamp, after, is_exact, written)
+
+
+def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | None, int]:
+    """Return the last stamp in the increments, and the bytes of writes after it."""
+    after = 0
+    for path in reversed(increments):
+        end = cut if cut is not None and path is increments[-1] else path.stat().st_size
+        if not end:
+            continue
+        with path.open("rb") as file, mmap.mmap(file.fileno(), end, prot=mmap.PROT_READ) as data:
+            stamp, start = None, 0
+            if (offset := data.rfind(f"\n{stamps.PREFIX} ".encode(), 0)) >= 0:
+                start = data.find(b"\n", offset + 1) + 1
+                stamp = stamps.parse(data[offset:start])
+            framing = sum(len(match[0]) for match in _FRAMING.finditer(data, start))
+        after += end - start - framing
+        if stamp is not None:
+            return stamp, after
+    return None, after
+
+
+def _stamp_in_base(head: bytes) -> Stamp | None:
+    for library in _LIBRARY.finditer(head):
+        with contextlib.suppress(ValueError, IndexError):  # the byte was no opcode
+            if stamp := stamps.parse(encoding.string(head, library.end())[0]):
+                return stamp
+    return None

@@ -1,0 +1,199 @@
+"""Reads memory, disk and kernel facts about a server's host from /proc, if it is this host."""
+
+import contextlib
+import ipaddress
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from sturdis.access import system
+from sturdis.access.local import server_conf
+from sturdis.access.local.survey import LISTENS, old_snapshot
+from sturdis.model import replies, servers
+from sturdis.model.aof.guard import FOLDER, SNAPSHOT
+from sturdis.model.facts import Machine, NotVisible, OldSnapshot, Unseen, commit_room, meminfo_sum
+
+SAME_AGE_SECONDS = 10.0
+"""Allowed difference between a server's uptime and the age of its process.
+
+Uptime starts once the configuration is read, which may take seconds on a busy machine.
+"""
+
+NOT_HERE = NotVisible("the server's machine cannot be seen from here")
+
+OTHER_MOUNTS = NotVisible("the server has mounts of its own, and another folder by that name")
+
+KIBI = 1024
+
+START_FIELD = 19
+"""Where /proc/PID/stat has the start time, counted after the name in brackets: proc(5)."""
+
+ROOT = Path("/")
+
+
+def of_server(
+    info: Mapping[str, str], config: Mapping[str, str], root: Path = ROOT
+) -> Machine | NotVisible:
+    """Return facts about the host of the server that reported `info`, if that is this host.
+
+    Args:
+        info: The fields of its INFO.
+        config: Its settings; empty: not known.
+        root: The folder that holds /proc and /sys.
+
+    The id and the age of the process decide: the id of a server behind a forwarded port or in a
+    container belongs to another process here, or to none.
+    """
+    pid = info.get("process_id", "")
+    age = _age(root, pid) if pid.isdecimal() and system.IS_POSIX else None
+    uptime = info.get("uptime_in_seconds", "")
+    if age is None or not uptime.isdecimal() or abs(age - int(uptime)) > SAME_AGE_SECONDS:
+        return NOT_HERE
+    unseen = _hides_folder(root / "proc" / pid / "cwd", config.get("dir"))
+    memory = _meminfo(root)
+    limit, limited_by = _memory_limit(root, pid, memory)
+    return Machine(
+        memory_limit=limit,
+        limited_by=limited_by,
+        available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
+        commit_room=commit_room(memory),
+        overcommit=_read(root / "proc/sys/vm/overcommit_memory"),
+        huge_pages=_huge_pages(root),
+        disk_free=unseen if unseen == OTHER_MOUNTS else _disk_free(config.get("dir")),
+        old_snapshot=unseen or _old_snapshot(config),
+        unloaded_file="" if unseen else _unloaded_file(info, config),
+        saved=_saved(root / "proc" / pid / "root", info.get("config_file", "")),
+        listening=(*_listening(root / "proc" / pid / "net", info),),
+    )
+
+
+def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
+    """Yield the addresses at which the port of a Dragonfly accepts connections: proc_net(5)."""
+    port = f":{replies.number(info, 'tcp_port'):04X}"
+    for name in ("tcp", "tcp6") if servers.is_dragonfly(info) else ():
+        table = _read(tables / name)
+        for line in [] if isinstance(table, Unseen) else table.splitlines():
+            _slot, local, _remote, state, *_rest = line.split()
+            if local.endswith(port) and state.encode() == LISTENS:
+                words = (int(local[at : at + 8], 16) for at in range(0, local.index(":"), 8))
+                packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+                yield str(ipaddress.ip_address(packed))
+
+
+def _hides_folder(used: Path, named: str | None) -> NotVisible | None:
+    """Return why the configured `dir` may not be the server's real one here; None if it is."""
+    if named is None:
+        return NotVisible("CONFIG GET dir is refused")
+    try:
+        return None if used.samefile(named) else OTHER_MOUNTS
+    except OSError as error:
+        return NotVisible(f"this user may not look into {named}: {error.strerror}")
+
+
+def _saved(seen_from: Path, file: str) -> Mapping[str, str] | NotVisible:
+    if not file:
+        return NotVisible("it has no configuration file")
+    try:
+        if (seen_from / file.lstrip("/")).samefile(file):
+            return server_conf.read(Path(file))
+    except OSError as error:
+        return NotVisible(f"{file}: {error.strerror}")
+    return OTHER_MOUNTS
+
+
+def _unloaded_file(info: Mapping[str, str], config: Mapping[str, str]) -> str:
+    if info.get("aof_enabled") != "0" or "appendfilename" not in config:
+        return ""
+    name = config["appendfilename"]
+    parts = config.get("appenddirname")
+    path = Path(config["dir"], *((parts, f"{name}.manifest") if parts else (name,)))
+    with contextlib.suppress(OSError):
+        return str(path.parent if parts else path) if path.stat().st_size else ""
+    return ""
+
+
+def _old_snapshot(config: Mapping[str, str]) -> OldSnapshot | NotVisible | None:
+    folder = Path(config["dir"])
+    try:
+        return old_snapshot(
+            folder / config.get("dbfilename", SNAPSHOT),
+            folder / config.get("appenddirname", FOLDER),
+        )
+    except OSError as error:
+        return NotVisible(f"this user may not look into {folder}: {error.strerror}")
+
+
+def _age(root: Path, pid: str) -> float | None:
+    """Return the age of the process `pid` in seconds; None: there is none."""
+    stat, uptime = _read(root / "proc" / pid / "stat"), _read(root / "proc/uptime")
+    if isinstance(stat, Unseen) or isinstance(uptime, Unseen):
+        return None
+    ticks = int(stat.rpartition(")")[2].split()[START_FIELD])
+    return float(uptime.split()[0]) - ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _meminfo(root: Path) -> Mapping[str, int] | Unseen:
+    text = _read(root / "proc/meminfo")
+    if isinstance(text, Unseen):
+        return text
+    lines = (line.split() for line in text.splitlines())
+    return {words[0].rstrip(":"): int(words[1]) * KIBI for words in lines if len(words) > 1}
+
+
+def _memory_limit(
+    root: Path, pid: str, memory: Mapping[str, int] | Unseen
+) -> tuple[int | Unseen, str]:
+    """Return the smallest of the machine's memory and the process's cgroup limits, and its name."""
+    total = meminfo_sum(memory, "MemTotal")
+    limits = _cgroup_limits(root, pid)
+    if isinstance(total, Unseen) or (limits and min(limits) < total):
+        return (min(limits), "its cgroup") if limits else (total, "all memory of its machine")
+    return total, "all memory of its machine"
+
+
+def _cgroup_limits(root: Path, pid: str) -> list[int]:
+    """Return the memory limits of a process's cgroup and its ancestors, for cgroup v1 or v2."""
+    listed = _read(root / "proc" / pid / "cgroup")
+    all_limits = []
+    for line in [] if isinstance(listed, Unseen) else listed.splitlines():
+        _number, controllers, path = line.split(":", 2)
+        if controllers == "":
+            top, name = root / "sys/fs/cgroup", "memory.max"
+        elif "memory" in controllers.split(","):
+            top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+        else:
+            continue
+        inner = top / path.lstrip("/")
+        ancestors = [folder for folder in (inner, *inner.parents) if folder.is_relative_to(top)]
+        limits = (_read(folder / name) for folder in ancestors)
+        all_limits += [
+            int(limit) for limit in limits if isinstance(limit, str) and limit.isdecimal()
+        ]
+    return all_limits
+
+
+def _huge_pages(root: Path) -> str | Unseen | NotVisible:
+    if not (root / "sys/kernel").exists():  # a chroot, or a container without it
+        return NotVisible("/sys does not exist")
+    text = _read(root / "sys/kernel/mm/transparent_hugepage/enabled")
+    if isinstance(text, Unseen):
+        return text
+    return text.partition("[")[2].partition("]")[0] or Unseen(f"not understood: {text}")
+
+
+def _disk_free(folder: str | None) -> int | NotVisible | Unseen:
+    if folder is None:
+        return NotVisible("CONFIG GET dir is refused")
+    try:
+        disk = os.statvfs(folder)
+    except OSError as error:
+        return Unseen(f"{folder}: {error.strerror}")
+    return disk.f_bavail * disk.f_frsize
+
+
+def _read(path: Path) -> str | Unseen:
+    try:
+        return path.read_text().strip()
+    except OSError as error:
+        return Unseen(f"{path}: {error.strerror}")

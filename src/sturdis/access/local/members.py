@@ -1,0 +1,64 @@
+"""The members of a Sentinel deployment on this machine, as their folders show them."""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from sturdis.access.local import data_folder, kept
+from sturdis.errors import DataError
+from sturdis.model.aof import election
+from sturdis.model.aof.election import Holding
+from sturdis.model.commands import PLAIN
+from sturdis.text.invocation import sturdis
+
+COUNT = 3
+
+SERVERS = tuple(f"server-{number + 1}" for number in range(COUNT))
+SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(COUNT))
+
+
+def copies(group: Path) -> list[str]:
+    """Return the backups that were made of any server's data before a resync."""
+    return [str(path) for name in SERVERS for path in kept.copies(group / name)]
+
+
+def stopped(group: Path) -> list[str]:
+    """Return the members without a process."""
+    return [name for name in (*SERVERS, *SENTINELS) if not data_folder.is_served(group / name)]
+
+
+def port_of(server: Path) -> str:
+    """Return the port in a server's redis.conf, or a placeholder."""
+    with suppress(OSError):
+        if match := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF).read_text()):
+            return match[1]
+    return "PORT"
+
+
+def describe(holdings: Sequence[Holding]) -> str:
+    """Return a line for each server that describes the data in its folder."""
+    lines = zip(SERVERS, election.describe(holdings), strict=True)
+    return "\n".join(f"{name}: {line}" for name, line in lines)
+
+
+def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
+    """Return the error for a deployment in which the server with the newest data is unknown."""
+    loadable = [
+        index for index, holding in enumerate(holdings) if holding.state in ("whole", "repaired")
+    ]
+    steps = [
+        f"{PLAIN.sturdis('repair', str(group / name))}    shows what of its data can be kept"
+        for name, holding in zip(SERVERS, holdings, strict=True)
+        if holding.state == "damaged"
+    ]
+    if loadable:
+        name = SERVERS[max(loadable, key=lambda number: holdings[number].position)]
+        promote = PLAIN.sturdis("up", "--data", str(group), "--promote", name)
+        steps.insert(0, f"{promote}    or another server; the others' data is kept")
+    return DataError(
+        "data.undecided",
+        f"it is not known which server in {group} has the newest data; nothing was overwritten",
+        why=describe(holdings),
+        do="\n".join(steps) or f"make the folders readable, then {sturdis()} up",
+    )

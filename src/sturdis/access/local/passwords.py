@@ -1,0 +1,107 @@
+"""Passwords, read from files."""
+
+import codecs
+import os
+import re
+import stat
+import sys
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import BinaryIO
+
+from sturdis.access import system
+from sturdis.errors import AccessError
+
+ASKED = "-"
+"""Path that means standard input; on a terminal, the password is asked for and not shown."""
+
+MAX_BYTES = 64 << 10
+"""Size limit of a password file in bytes, so that reading /dev/zero ends."""
+
+_WIDE_ENCODINGS = {  # UTF-32 first: its little-endian mark begins with that of UTF-16
+    "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "UTF-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+
+
+@dataclass(frozen=True)
+class PasswordFile:
+    """A password from a file, and whether every user of this machine can read that."""
+
+    password: str = field(repr=False)
+    """Bytes that are not UTF-8 are kept as surrogate escapes."""
+    readable_by_all: bool
+
+
+def read_password(path: str) -> PasswordFile:
+    """Read the password in the file `path`, or from standard input for `-`.
+
+    A byte order mark, the line ending and blank lines after the password are dropped. Spaces on
+    its line are kept, since a password may have them.
+
+    Raises:
+        AccessError: `access.unreadable`.
+    """
+    try:
+        if path != ASKED:
+            with open(path, "rb") as file:  # noqa: PTH123  a Path would take "" for this folder
+                return _parse(path, file)
+        if sys.stdin.isatty():
+            import getpass
+
+            return PasswordFile(getpass.getpass("password: "), readable_by_all=False)
+        return _parse(path, sys.stdin.buffer)
+    except (OSError, EOFError) as error:
+        raise _unusable(path, getattr(error, "strerror", None) or "nothing was typed") from error
+
+
+def read_new_password(path: str) -> str:
+    """Read the password that a server will require: redis.conf must hold it, and users type it.
+
+    Raises:
+        AccessError: `access.unreadable`.
+    """
+    password = read_password(path).password
+    if not password.isprintable():
+        raise _unusable(path, "it holds characters that cannot be typed")
+    return password
+
+
+def _parse(path: str, file: BinaryIO) -> PasswordFile:
+    content = file.read(MAX_BYTES + 1)
+    if len(content) > MAX_BYTES:
+        raise _unusable(path, f"it is longer than {MAX_BYTES >> 10} KiB")
+    password = _without_blank_end(_decode(content))
+    if not password:
+        raise _unusable(path, "it is empty")
+    return PasswordFile(password, readable_by_all=_readable_by_all(file))
+
+
+def _decode(content: bytes) -> str:
+    """Return the text of a file; `echo … > FILE` in Windows PowerShell writes UTF-16."""
+    for encoding, marks in _WIDE_ENCODINGS.items():
+        if content.startswith(marks) and content not in marks:
+            with suppress(UnicodeDecodeError):  # a binary password may begin like a mark
+                return content.decode(encoding)
+    return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
+
+
+def _without_blank_end(text: str) -> str:
+    last = len(text.rstrip(" \t\r\n"))
+    return text[:last] + re.split("[\r\n]", text[last:], maxsplit=1)[0]
+
+
+def _readable_by_all(file: BinaryIO) -> bool:
+    mode = os.fstat(file.fileno()).st_mode
+    return system.IS_POSIX and stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
+
+
+def _unusable(path: str, why: str) -> AccessError:
+    return AccessError(
+        "access.unreadable",
+        f"there is no password in {path!r}",
+        why=why,
+        do="pipe the password in, or leave out --password-file and set REDISCLI_AUTH"
+        if path == "-"
+        else "write the password alone into a file that only you can read, and name that",
+    )

@@ -1,0 +1,305 @@
+"""TCP ports of this machine: finding free ones, and probing the server behind one."""
+
+import contextlib
+import errno
+import os
+import random
+import socket
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO
+
+from sturdis.access.local import files
+from sturdis.errors import PortError
+from sturdis.model import replies
+from sturdis.text.invocation import sturdis
+
+REPLY_SECONDS = 1.0
+"""Longest wait for one reply while a server starts."""
+
+LONGEST_REPLY = 1024
+"""Most bytes of a reply's first line that are read; no error line is longer."""
+
+LONGEST_TEXT = 1 << 20
+"""Size limit of a bulk reply in bytes. Two sections of INFO have about 3,000."""
+
+
+@dataclass(frozen=True)
+class ProbeAddress:
+    """Where a server is probed: its address, its redis.conf, and its password, if it has one."""
+
+    host: str
+    port: int
+    conf: Path
+    password: str | None = field(default=None, repr=False)
+    socket: str = ""
+    """Private Unix socket for the login. Over TCP, whoever took the port would see the password."""
+
+
+class _Connection(contextlib.AbstractContextManager["_Connection"]):
+    """A connection to a server."""
+
+    def __init__(self, host: str, port: int, seconds: float, path: str = "") -> None:
+        if path:
+            self._socket = socket.socket(socket.AF_UNIX)
+            self._socket.settimeout(seconds)
+            self._socket.connect(path)
+        else:
+            self._socket = socket.create_connection((host, port), timeout=seconds)
+        self._read: BinaryIO = self._socket.makefile("rb")
+
+    def __exit__(self, *_error: object) -> None:
+        self._read.close()
+        self._socket.close()
+
+    def reply(self, command: bytes) -> str:
+        self._socket.sendall(command)
+        line = self._read.readline(LONGEST_REPLY).decode(errors="replace").rstrip("\r\n")
+        if not line:
+            raise ConnectionError("the connection was closed instead of a reply")
+        if not line.startswith("$"):
+            return line
+        size = int(line[1:]) if line[1:].isdecimal() else LONGEST_TEXT + 1
+        if size > LONGEST_TEXT:  # Any program may be listening on the port.
+            raise ConnectionError("it does not answer as Redis")
+        return self._read.read(size + 2).decode(errors="replace")
+
+
+def ping_port(host: str, port: int, *, seconds: float = REPLY_SECONDS) -> str:
+    """Send PING and return the first line of the reply, such as `+PONG` or `-LOADING …`.
+
+    Raises:
+        OSError: Nothing answers there.
+    """
+    with _Connection(host, port, seconds) as connection:
+        return connection.reply(b"PING\r\n")
+
+
+def ping(place: ProbeAddress, *, seconds: float) -> str:
+    """Send PING after logging in; return the reply as `ping_port` does."""
+    with _Connection(place.host, place.port, seconds, place.socket) as connection:
+        _log_in(connection, place)
+        return connection.reply(b"PING\r\n")
+
+
+def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
+    """Return the fields of the server's INFO sections `server` and `persistence`, and of `more`.
+
+    Raises:
+        OSError: Nothing answers there.
+    """
+    with _Connection(place.host, place.port, REPLY_SECONDS, place.socket) as connection:
+        _log_in(connection, place)
+        names = ("server", "persistence", *more)
+        texts = [connection.reply(f"INFO {name}\r\n".encode()) for name in names]
+        return replies.parse("\n".join(texts))
+
+
+def count_keys(port: int) -> int | None:
+    """Return how many keys a server of this machine has in its first database.
+
+    None: it does not say, as with a password.
+    """
+    try:
+        with _Connection(LOOPBACK, port, REPLY_SECONDS) as connection:
+            reply = connection.reply(b"DBSIZE\r\n")
+    except OSError:
+        return None
+    return int(reply[1:]) if reply.startswith(":") else None
+
+
+def runs_with(info: dict[str, str], conf: Path) -> bool:
+    """Return whether the server that gave `info` was started with the file `conf`.
+
+    Another program may have taken the port before the server started.
+    """
+    shown = str(conf).encode(errors="surrogateescape").decode(errors="replace")
+    return info.get("config_file") == shown
+
+
+def _log_in(connection: _Connection, place: ProbeAddress) -> None:
+    if place.password is not None:
+        words = (b"AUTH", place.password.encode())
+        sent = b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+        connection.reply(b"*%d\r\n%s" % (len(words), sent))
+
+
+LONGEST_SOCKET = 100
+"""Longest Unix socket path, in bytes, that every system accepts."""
+
+
+def private_socket(folder: Path, port: int) -> str:
+    """Return a path for a Unix socket that only this user can reach; empty if there is none.
+
+    Args:
+        folder: The preferred folder, created if missing. The fallback is a folder in /tmp.
+        port: The server's port, which names the socket.
+    """
+    short = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
+    return _socket_in(folder, port) or _socket_in(short, port)
+
+
+def _socket_in(folder: Path, port: int) -> str:
+    path = str(folder / f"{port}.sock")
+    if len(os.fsencode(path)) > LONGEST_SOCKET:
+        return ""
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not files.is_private(folder):
+            return ""
+        Path(path).unlink(missing_ok=True)
+        with socket.socket(socket.AF_UNIX) as probe:  # not every file system has sockets
+            probe.bind(path)
+        Path(path).unlink()
+    except OSError:
+        return ""
+    return path
+
+
+LOOPBACK = "127.0.0.1"
+
+LOWEST_PORT = 15_000
+PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+LINUX_PORT_RANGE_FROM = 32_768
+"""The default start of Linux's ephemeral port range."""
+
+PORT_ATTEMPTS = 50
+
+LOOPBACK_NAMES = ("127.0.0.1", "localhost")
+EVERYWHERE = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a password
+"""Addresses that mean all of this machine's."""
+
+
+def claim(port: int, *, option: str, beside: str | None = None) -> int:
+    """Return `port` if it can be listened on, or a free one for 0.
+
+    Another program can still take it: check later that its server is the one that was started.
+
+    Args:
+        port: On loopback, and at the address `beside`.
+        option: The option that chooses another port, for the error.
+        beside: An address of this machine, or None.
+
+    Raises:
+        PortError: `port.taken` or `port.refused`.
+    """
+    if port and _accepts(port):  # some systems allow a second listener
+        raise refusal(port, OSError(errno.EADDRINUSE, ""), option=option)
+    port = port or free_port()
+    for address in listening(beside):
+        _try_to_listen(address, port, option)
+    return port
+
+
+def _try_to_listen(address: str, port: int, option: str) -> None:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            listener.bind((address, port))
+            listener.listen(1)
+        except OSError as error:
+            raise refusal(port, error, option=option, address=address) from error
+
+
+def free_port() -> int:
+    """Return a free loopback port below the ephemeral port range.
+
+    A client that keeps retrying an unused ephemeral port may be given that same port as its source.
+    It is then connected to itself, and blocks the server's port.
+
+    The port stays reserved against other callers for a minute, so its server has time to start.
+
+    Raises:
+        PortError: None was free.
+    """
+    end = LINUX_PORT_RANGE_FROM
+    if PORT_RANGE.exists():
+        end = max(LOWEST_PORT + 1, int(PORT_RANGE.read_text(encoding="ascii").split()[0]))
+    dice = random.SystemRandom()  # Not the global generator, which many processes seed alike.
+    for _attempt in range(PORT_ATTEMPTS - 1):
+        with contextlib.suppress(OSError):
+            return _reserve(dice.randrange(LOWEST_PORT, end))
+    try:
+        return _reserve(0)
+    except OSError as error:
+        raise refusal(0, error, option="--port") from error
+
+
+def _reserve(port: int) -> int:
+    """Leave a connection in TIME_WAIT at `port`, or at any for 0, and return the port.
+
+    Only a socket with SO_REUSEADDR can be bound there meanwhile, as that of every server can.
+
+    Raises:
+        OSError: The port is in use, or reserved.
+    """
+    with socket.socket() as listener:
+        listener.bind((LOOPBACK, port))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen(1)
+        with socket.create_connection(listener.getsockname()):
+            listener.accept()[0].close()  # TIME_WAIT is on the side that closes first
+        return int(listener.getsockname()[1])
+
+
+def listening(bind: str | None) -> tuple[str, ...]:
+    """Return the addresses that a server listens on: loopback, and `bind` if it is another."""
+    if bind is None or bind in LOOPBACK_NAMES:
+        return (LOOPBACK,)
+    return (bind,) if bind in EVERYWHERE else (LOOPBACK, bind)
+
+
+def shown(bind: str | None) -> str:
+    """Return the address to show to clients: `bind`, or loopback if that means every address."""
+    return LOOPBACK if bind is None or bind in (*EVERYWHERE, *LOOPBACK_NAMES) else bind
+
+
+def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) -> PortError:
+    """Return the error that `port` cannot be listened on; `option` chooses another."""
+    if error.errno == errno.EADDRINUSE:
+        return PortError(
+            "port.taken",
+            f"port {port} is taken",
+            why=f"{_occupant(port)} listens on {address}:{port}",
+            do=f"stop it, or choose another port with {option}",
+        )
+    if error.errno == errno.ENETUNREACH:
+        return PortError(
+            "port.refused",
+            f"nobody could connect to {address}",
+            why="the loopback interface is down, as in a new network namespace",
+            do="ip link set lo up",
+        )
+    if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
+        return PortError(
+            "port.refused",
+            f"{address} cannot be listened on",
+            why="this machine has no such address",
+            do=f"{sturdis()} up --bind ADDRESS, with one that `ip address` or ifconfig shows",
+        )
+    return PortError(
+        "port.refused",
+        f"port {port} cannot be listened on",
+        why=error.strerror or str(error),
+        do=f"choose another port with {option}",
+    )
+
+
+def _accepts(port: int) -> bool:
+    try:
+        socket.create_connection((LOOPBACK, port), timeout=1).close()
+    except OSError as error:
+        if error.errno == errno.ENETUNREACH:
+            raise refusal(port, error, option="--port") from error
+        return False
+    return True
+
+
+def _occupant(port: int) -> str:
+    try:
+        reply = ping_port(LOOPBACK, port, seconds=0.5)
+    except OSError:
+        return "another program"
+    is_redis = reply.startswith(("+PONG", "-NOAUTH", "-LOADING", "-MISCONF", "-DENIED"))
+    return "a Redis or Valkey" if is_redis else "another program"

@@ -1,0 +1,218 @@
+"""A server's process: started by this program, or found running and adopted."""
+
+import contextlib
+import math
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from typing import BinaryIO, Protocol
+
+from sturdis.access import system
+from sturdis.access.local import clock
+from sturdis.model.liveness import STOP_SECONDS
+
+LOOK_SECONDS = 0.05
+"""Interval for polling a process that is not our child, on systems without pidfd."""
+
+
+RUN_MODULE = (sys.executable, "-P", "-m")
+"""Command prefix that runs one of our modules.
+
+Without -P, Python would prefer modules in the current directory, which is untrusted.
+"""
+
+
+class ServerProcess(Protocol):
+    """A process that can be ended and awaited; ending one that is gone does nothing."""
+
+    @property
+    def pid(self) -> int:
+        """The server's process id."""
+
+    def terminate(self) -> None:
+        """Ask the server to save its data and exit (SIGTERM)."""
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL."""
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until the server exits, and return its status; negative for a signal.
+
+        Raises:
+            subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
+        """
+
+
+def start(
+    command: Sequence[str], folder: Path, log: BinaryIO, inherited: Sequence[int]
+) -> ServerProcess:
+    """Start a server in `folder`, in its own session. It is terminated when this program exits.
+
+    The session shields it from Ctrl-C. Without a parent-death signal (macOS), it survives when this
+    program is killed, and keeps the `inherited` descriptors open.
+
+    Its umask is 077, since its files contain jobs and others may be able to enter the folder.
+
+    Raises:
+        OSError: The program cannot be started.
+    """
+    system.require_posix("running a server")
+    return subprocess.Popen(
+        [*_parent_death_prefix(), *command],
+        cwd=folder,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+        pass_fds=tuple(inherited),
+        umask=0o077,
+    )
+
+
+def end(process: ServerProcess | subprocess.Popen[bytes]) -> None:
+    """Stop a process with SIGTERM, and with SIGKILL after `STOP_SECONDS`."""
+    process.terminate()
+    try:
+        process.wait(STOP_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+@cache
+def _parent_death_prefix() -> tuple[str, ...]:
+    """Return a command prefix that makes the kernel send SIGTERM when this program exits.
+
+    util-linux's setpriv sets the parent-death signal and then execs the command, so no Python code
+    runs between fork and exec. BusyBox's setpriv lacks the option, hence the trial run.
+    """
+    setpriv = shutil.which("setpriv") if sys.platform == "linux" else None
+    if setpriv is None:
+        return ()
+    wrapper = (setpriv, "--pdeathsig", "TERM", "--")
+    trial = subprocess.run([*wrapper, "true"], capture_output=True, check=False)
+    return wrapper if trial.returncode == 0 else ()
+
+
+class Adopted:
+    """A server that this program did not start. Its exit status is unknown, and taken as 0."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+
+    @property
+    def pid(self) -> int:
+        """The server's process id."""
+        return self._pid
+
+    def terminate(self) -> None:
+        """Ask the server to save its data and exit."""
+        self._send(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL."""
+        self._send(signal.SIGKILL)
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until the server exits, and return 0.
+
+        Raises:
+            subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
+        """
+        # conda's builds of Python have no pidfd_open on Linux either.
+        can_await = hasattr(os, "pidfd_open")
+        wait_for_exit = _await_end if sys.platform == "linux" and can_await else self._poll_for_exit
+        if not wait_for_exit(self._pid, timeout):
+            raise subprocess.TimeoutExpired(f"server {self._pid}", timeout or 0)
+        return 0
+
+    def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
+        seconds = math.inf if timeout is None else timeout
+        return clock.wait_for(
+            lambda: not alive(pid) or _is_zombie(pid), seconds, every=LOOK_SECONDS
+        )
+
+    def _send(self, number: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self._pid, number)
+
+
+CPU_FIELDS = slice(11, 13)
+"""Where /proc/PID/stat has user and system time, counted after the name in brackets: proc(5)."""
+
+
+def cpu_ticks(pid: int) -> int | None:
+    """Return the processor time that a process has used, in clock ticks; None: not known."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
+    except OSError:
+        return None
+    return sum(map(int, fields[CPU_FIELDS]))
+
+
+def _is_zombie(pid: int) -> bool:
+    """Return whether a process has ended and was not reaped, where /proc shows that."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+    except OSError:
+        return False
+
+
+if sys.platform == "linux":
+
+    def _await_end(pid: int, timeout: float | None) -> bool:
+        """Return whether a process ended within `timeout` seconds, reaped by its parent or not.
+
+        In a container without an init, nobody reaps it, and its id stays in use.
+        """
+        try:
+            process = os.pidfd_open(pid)
+        except ProcessLookupError:
+            return True
+        try:
+            ended = select.poll()
+            ended.register(process, select.POLLIN)
+            return bool(ended.poll(None if timeout is None else timeout * 1000))
+        finally:
+            os.close(process)
+
+
+def alive(pid: int) -> bool:
+    """Return whether the process `pid` exists, whoever owns it."""
+    system.require_posix("work on a server's data folder")  # on Windows, signal 0 is Ctrl-C
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        return True
+    return True
+
+
+NAME = "bio_aof"
+"""Start of the fsync thread's name: `bio_aof_fsync` in Redis 7.0, `bio_aof` elsewhere."""
+
+COUNT = "voluntary_ctxt_switches:"
+"""Field of /proc/PID/task/TID/status that grows each time the thread waits for work again."""
+
+
+def turns(pid: str) -> int | None:
+    """Return the fsync thread's voluntary context switches, which show its progress; or None.
+
+    The thread has always waited at least once, so 0 means that the kernel does not count them.
+    """
+    for thread in Path("/proc", pid, "task").glob("*"):
+        try:
+            if (thread / "comm").read_text().startswith(NAME):
+                status = (thread / "status").read_text().splitlines()
+                count_line = next(line for line in status if line.startswith(COUNT))
+                return int(count_line.split()[1]) or None
+        except (OSError, StopIteration):  # it ended, or this kernel does not count
+            return None
+    return None

@@ -1,0 +1,78 @@
+"""Drops root's privileges to those of the owner while working in another user's folder.
+
+The owner can create a symlink at any moment, even between a check and its use. Root would then
+read, overwrite or give away somebody else's file.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from sturdis.access import system
+
+
+@contextlib.contextmanager
+def of_owner(folder: Path) -> Iterator[None]:
+    """Give up root's rights for those of the folder's owner while the block lasts.
+
+    Root keeps them in its own folders, in those that their owner cannot reach, such as a copy
+    below /root, and where a container does not let it change the user.
+
+    Raises:
+        OSError: The folder is not there.
+    """
+    system.require_posix("work on a server's data folder")
+    group, groups = os.getegid(), os.getgroups()
+    is_dropped = _become_owner(folder)
+    if is_dropped and not _is_reachable(folder):
+        _become_root(group, groups)
+        is_dropped = False
+    try:
+        yield
+    finally:
+        if is_dropped:
+            _become_root(group, groups)
+
+
+def is_exposed(folder: Path) -> bool:
+    """Return whether a folder is owned by another non-root user who is able to access it."""
+    if folder.stat().st_uid in (0, system.user_id()):
+        return False
+    with of_owner(folder):
+        return os.geteuid() != 0
+
+
+def _become_owner(folder: Path) -> bool:
+    """Take the rights of a folder's owner, and return whether that was possible and needed."""
+    import pwd
+
+    owner = folder.stat()
+    if os.geteuid() != 0 or owner.st_uid == 0:
+        return False
+    try:  # the group of the folder may be root's
+        user = pwd.getpwuid(owner.st_uid)
+        group, groups = user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid)
+    except KeyError:  # a user of a container
+        group, groups = owner.st_gid, [owner.st_gid]
+    try:
+        os.setgroups(groups)
+    except PermissionError:
+        return False
+    os.setegid(group)
+    os.seteuid(owner.st_uid)
+    return True
+
+
+def _become_root(group: int, groups: list[int]) -> None:
+    os.seteuid(0)
+    os.setegid(group)
+    os.setgroups(groups)
+
+
+def _is_reachable(folder: Path) -> bool:
+    try:
+        folder.stat()
+    except PermissionError:
+        return False
+    return True

@@ -1,0 +1,148 @@
+"""The running `up` processes of this user, so that other commands find them.
+
+Each `up` holds a flock(2) on a file in the user's state folder: if the file can be locked, that
+`up` has ended, however that happened.
+"""
+
+import contextlib
+import errno
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import msgspec
+import platformdirs
+from msgspec import Struct
+
+from sturdis.access import system
+from sturdis.access.local import files
+from sturdis.model import formats
+from sturdis.model import target as aims
+from sturdis.model.target import ResolvedTarget, RunningUp, TargetRequest
+
+
+class UpProcess(Struct, frozen=True):
+    """The process of a running `up`."""
+
+    pid: int
+    up: RunningUp
+
+
+def state_folder() -> Path:
+    """Return the folder for what commands remember; without a home folder it is in /tmp.
+
+    Raises:
+        OSError: There is neither, or another user made the one in /tmp.
+    """
+    try:
+        return platformdirs.user_state_path("sturdis")
+    except RuntimeError:  # no HOME, and no such user in /etc/passwd, as in many containers
+        path = Path(tempfile.gettempdir()) / f"sturdis-{system.user_id()}"
+    with contextlib.suppress(FileExistsError):
+        path.mkdir(0o700)
+    if not files.is_private(path):
+        raise PermissionError(errno.EPERM, "others can write to it", str(path))
+    return path
+
+
+def record_path(kind: str, folder: Path) -> Path:
+    """Return the path of a folder's record, whose file name is the folder's quoted path.
+
+    Raises:
+        OSError: There is no folder for it.
+    """
+    name = quote(os.fsencode(os.path.realpath(folder)), safe="")
+    return state_folder() / kind / name
+
+
+def folder() -> Path:
+    """Return the folder that holds one registry file for each running `up`.
+
+    Raises:
+        OSError: As for `state_folder`.
+    """
+    return state_folder() / "running"
+
+
+@contextlib.contextmanager
+def announced(running: RunningUp) -> Iterator[None]:
+    """Let other commands find `running` while the block runs.
+
+    Raises:
+        OSError: The state folder cannot be written.
+    """
+    folder().mkdir(mode=0o700, parents=True, exist_ok=True)
+    path = folder() / f"{running.at.port}-{os.getpid()}.json"
+    temporary = path.with_suffix(".new")
+    with temporary.open("wb") as file:
+        system.lock(file.fileno())
+        file.write(msgspec.json.encode(running))
+        file.flush()
+        temporary.replace(path)
+        try:
+            yield
+        finally:
+            path.unlink(missing_ok=True)
+
+
+def find() -> tuple[RunningUp, ...]:
+    """Return each running `up`, ordered by port, and delete the files of dead ones."""
+    return tuple(process.up for process in processes())
+
+
+def processes() -> tuple[UpProcess, ...]:
+    """Return the same as `find`, with their processes.
+
+    Raises:
+        FormatError: A newer Sturdis runs one. To ignore it would let REDIS_URL stand in for it.
+    """
+    if not system.IS_POSIX:
+        return ()
+    try:
+        if folder().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
+            return ()
+        paths = sorted(folder().glob("*.json"))
+    except OSError:  # Unreadable, so it cannot hold an `up` of this user.
+        return ()
+    # During a failover an `up` has two entries for a moment: the newer one counts.
+    by_pid = {
+        process.pid: process
+        for process in map(_read, sorted(paths, key=_written))
+        if process is not None
+    }
+    return tuple(sorted(by_pid.values(), key=lambda process: process.up.at.port))
+
+
+def _written(path: Path) -> int:
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:  # It has just been deleted.
+        return 0
+
+
+def _read(path: Path) -> UpProcess | None:
+    with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), path.open("rb") as file:
+        try:
+            system.lock(file.fileno(), shared=True)
+        except BlockingIOError:
+            content = file.read()
+            formats.require_readable(str(path), content)
+            up = msgspec.json.decode(content, type=RunningUp)
+            return UpProcess(int(path.stem.rpartition("-")[2]), up)
+        path.unlink()
+    return None
+
+
+def resolve(target: TargetRequest | str | None = None) -> ResolvedTarget:
+    """Return the target of a command.
+
+    It is the one named, else STURDIS_TARGET, else a running `up`, else REDIS_URL.
+
+    Raises:
+        UsageError: `usage.address`, or `usage` where the options do not fit the address.
+        TargetError: `target.none` or `target.ambiguous`.
+    """
+    request = target if isinstance(target, TargetRequest) else TargetRequest(target)
+    return aims.choose(request, os.environ, find())

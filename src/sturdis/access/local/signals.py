@@ -1,0 +1,145 @@
+"""Handling of the signals that ask this program to stop."""
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from types import FrameType
+
+from sturdis.access import system
+
+_Handler = Callable[[int, FrameType | None], object] | int | None
+
+STOP_SIGNALS = system.STOP_SIGNALS
+
+
+@contextlib.contextmanager
+def unwinding() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP raise KeyboardInterrupt in the block, so that it cleans up.
+
+    `ignore` then protects the clean-up from further signals, until the block ends.
+    """
+    with _instead_of_default(signal.default_int_handler):
+        yield
+
+
+@contextlib.contextmanager
+def once() -> Iterator[None]:
+    """As `unwinding`, but a signal is ignored while the block cleans up after an earlier one."""
+
+    def handle(_number: int, _frame: FrameType | None) -> None:
+        if not is_interrupt(sys.exception()):
+            raise KeyboardInterrupt
+
+    with _instead_of_default(handle):
+        yield
+
+
+def is_interrupt(error: BaseException | None) -> bool:
+    """Return whether an error is a KeyboardInterrupt, or was raised while one was handled."""
+    if error is None or isinstance(error, KeyboardInterrupt):
+        return error is not None
+    return is_interrupt(error.__context__)
+
+
+@contextlib.contextmanager
+def ignored() -> Iterator[None]:
+    """Ignore the signals in the block, which should be short."""
+    with _restored():
+        ignore()
+        yield
+
+
+@contextlib.contextmanager
+def deferred() -> Iterator[None]:
+    """Raise KeyboardInterrupt after the block if a signal came during it.
+
+    Unlike with `ignored`, no signal is lost, and processes started in the block do not ignore them.
+    In nested blocks, the outermost one raises.
+    """
+    if isinstance(signal.getsignal(signal.SIGINT), _Noted):
+        yield
+        return
+    noted = _Noted()
+    try:
+        with _restored() as previous:
+            for number, handler in previous.items():
+                if handler is not signal.SIG_IGN:
+                    signal.signal(number, noted)
+            yield
+    finally:
+        if noted.heard:
+            raise KeyboardInterrupt
+
+
+@contextlib.contextmanager
+def stopping(stop: threading.Event) -> Iterator[None]:
+    """Set `stop` at the first signal in the block; a second one raises KeyboardInterrupt."""
+
+    def handle(_number: int, _frame: FrameType | None) -> None:
+        if stop.is_set():
+            raise KeyboardInterrupt
+        stop.set()
+
+    with _restored() as previous:
+        for number, handler in previous.items():
+            if handler is not signal.SIG_IGN:
+                signal.signal(number, handle)
+        yield
+
+
+class _Noted:
+    """A handler that only remembers that a signal came."""
+
+    def __init__(self) -> None:
+        self.heard = False
+
+    def __call__(self, _number: int, _frame: FrameType | None) -> None:
+        self.heard = True
+
+
+def ignore() -> None:
+    """Ignore the signals in the rest of a block of `unwinding`."""
+    if threading.current_thread() is threading.main_thread():
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+
+@contextlib.contextmanager
+def _instead_of_default(replacement: _Handler) -> Iterator[None]:
+    """Handle in the block those signals that are neither ignored nor handled already."""
+    with _restored() as previous:
+        for number, handler in previous.items():
+            if handler in (signal.SIG_DFL, signal.default_int_handler):
+                signal.signal(number, replacement)
+        yield
+
+
+@contextlib.contextmanager
+def _restored() -> Iterator[Mapping[signal.Signals, _Handler]]:
+    """Yield the present signal handlers, and restore them when the block ends.
+
+    There are none outside the main thread, where Python handles no signals.
+    """
+    in_main = threading.current_thread() is threading.main_thread()
+    previous = {number: signal.getsignal(number) for number in STOP_SIGNALS} if in_main else {}
+    try:
+        yield previous
+    finally:
+        for number, handler in previous.items():
+            if handler is not None:  # None: not set by Python, which cannot restore it
+                signal.signal(number, handler)
+
+
+def in_foreground() -> bool:
+    """Return whether the terminal sends Ctrl-C to this process group."""
+    try:
+        terminal = os.open(os.ctermid(), os.O_RDONLY | os.O_NOCTTY)
+    except OSError:
+        return False
+    try:
+        return os.tcgetpgrp(terminal) == os.getpgrp()
+    finally:
+        os.close(terminal)

@@ -1,0 +1,75 @@
+"""The metrics endpoint of `up`: the HTTP server is only loaded at the first scrape.
+
+That takes 50 ms, and most runs of `up` beside a command are never scraped.
+"""
+
+import selectors
+import socket
+import threading
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from sturdis.model.address import Address
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sturdis.access.metrics.samples import Sample
+
+
+class MetricsEndpoint:
+    """Listens on `host`:`port` from construction until `close`; port 0 takes a free one.
+
+    Raises:
+        OSError: The port cannot be listened on.
+    """
+
+    def __init__(self, host: str, port: int) -> None:
+        self._listener = socket.create_server((host, port))
+        self._listener.settimeout(0)  # a client may hang up before it is accepted
+        self._thread: threading.Thread | None = None
+        self.port = int(self._listener.getsockname()[1])
+        self.more: list[Callable[[], list[Sample]]] = []
+        """Further sources of samples, such as the archiver."""
+
+    def serve(self, address: Address) -> None:
+        """Serve the metrics of the server at `address`, replacing any previous server."""
+        self._stop()
+        self._closing, self._closed = socket.socketpair()
+        thread = threading.Thread(target=self._serve, args=(address,), daemon=True)
+        thread.start()
+        self._thread = thread  # set last: `close` must not join a thread that did not start
+
+    def close(self) -> None:
+        """Stop serving and free the port."""
+        self._stop()
+        self._listener.close()
+
+    def _stop(self) -> None:
+        if self._thread is not None:
+            self._closing.close()
+            self._thread.join()
+            self._closed.close()
+            self._thread = None
+
+    def _serve(self, address: Address) -> None:
+        if not self._is_scraped():
+            return
+        from sturdis.access.metrics.http import MetricsServer
+        from sturdis.access.metrics.source import MetricsSource
+
+        with closing(MetricsSource(address)) as source:
+            server = MetricsServer(
+                self._listener,
+                lambda: [sample for read in (source.read, *self.more) for sample in read()],
+            )
+            server.handle_request()
+            while self._is_scraped():
+                server.handle_request()
+
+    def _is_scraped(self) -> bool:
+        """Wait for a client; return False when the endpoint is closed instead."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._listener, selectors.EVENT_READ)
+            selector.register(self._closed, selectors.EVENT_READ)
+            return all(key.fileobj is not self._closed for key, _events in selector.select())

@@ -1,0 +1,218 @@
+"""Serves Prometheus metrics over HTTP for `up` and `watch`, and scrapes other endpoints."""
+
+import http.client
+import re
+import socket
+import threading
+import urllib.request
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from email.message import Message
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
+from urllib.error import HTTPError
+
+from sturdis.access import certificates, system
+from sturdis.access.metrics.samples import CONTENT_TYPE, Sample, exposition
+from sturdis.model.facts import NoScrape, Scrape
+
+ANSWER_SECONDS = 2.0
+"""How long the endpoint waits for each part of a request."""
+
+SEND_SECONDS = 30.0
+"""How long a client may take to receive an answer."""
+
+FETCH_SECONDS = 2.0
+"""Longest wait for a scrape."""
+
+SECOND_FETCH_SECONDS = 10.0
+"""Longest wait for the second try after a time-out: as long as Prometheus waits by default."""
+
+LONGEST_SCRAPE = 16 << 20
+"""Longest scrape that is read, in bytes."""
+
+Read = Callable[[], Iterable[Sample]]
+"""Collects the samples for one scrape."""
+
+
+PLAIN_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
+
+
+class Response(NamedTuple):
+    """The answer to a request."""
+
+    status: HTTPStatus
+    body: bytes
+    headers: Mapping[str, str] = {}
+
+
+class MetricsServer(ThreadingHTTPServer):
+    """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
+
+    daemon_threads = True
+    open_paths: tuple[str, ...] = ()
+    """The paths that are never refused."""
+
+    def __init__(self, listener: socket.socket, read: Read) -> None:
+        super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listener
+        self.read = read
+
+    def handle_error(self, *_request: object) -> None:
+        """Suppress the tracebacks of clients that hang up."""
+
+    def refusal(self, headers: Message) -> Response | None:
+        """Return an error response if the request is not allowed; otherwise None.
+
+        The Host header is checked against DNS rebinding by a web page.
+        """
+        if is_local(headers.get("Host", "")):
+            return None
+        return Response(HTTPStatus.MISDIRECTED_REQUEST, b"the metrics are at 127.0.0.1\n")
+
+    def respond(self, path: str, _query: str, /) -> Response:
+        """Return the response to an allowed request."""
+        if path != "/metrics":
+            return Response(HTTPStatus.NOT_FOUND, b"the metrics are at /metrics\n")
+        return Response(HTTPStatus.OK, exposition(self.read()), {"Content-Type": CONTENT_TYPE})
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: MetricsServer
+    timeout = ANSWER_SECONDS
+
+    def do_GET(self) -> None:
+        body = self._answer()
+        self.connection.settimeout(SEND_SECONDS)
+        self.wfile.write(body)
+
+    def do_HEAD(self) -> None:
+        self._answer()
+
+    def _answer(self) -> bytes:
+        """Send the status and headers, and return the body."""
+        path, _, query = self.path.partition("?")
+        refusal = None if path in self.server.open_paths else self.server.refusal(self.headers)
+        response = refusal or self.server.respond(path, query)
+        self.send_response(response.status)
+        for name, value in {**PLAIN_HEADERS, **response.headers}.items():
+            self.send_header(name, value)
+        self.send_header("Content-Length", str(len(response.body)))
+        self.end_headers()
+        return response.body
+
+    def log_message(self, *_message: object) -> None:
+        """Keep scrapes off the terminal."""
+
+
+def is_local(host: str) -> bool:
+    """Return whether a Host header is an IP address or a reserved name of this machine."""
+    name = host.rpartition(":")[0] if re.search(r":\d*$", host) else host
+    return not name or name.lower() in _OWN_NAMES or bool(_ADDRESS.fullmatch(name))
+
+
+_OWN_NAMES = ("localhost", "host.docker.internal")
+"""Host names that no third party controls. The second is the host as seen from a container."""
+
+_ADDRESS = re.compile(r"[0-9.]+|\[[0-9A-Fa-f:.]+\]")
+"""Matches an IPv4 or IPv6 literal, which cannot be a DNS name."""
+
+
+def _opener(url: str) -> urllib.request.OpenerDirector:
+    """Return an opener that uses no proxy."""
+    # Loading the system's CA certificates takes about 20 ms, which plain HTTP can skip.
+    context = certificates.client_context() if url.lower().startswith("https:") else None
+    handlers = (urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    return urllib.request.build_opener(*handlers)
+
+
+def _read(reply: http.client.HTTPResponse) -> bytes:
+    """Read a reply to its end.
+
+    Raises:
+        OSError: It is longer than `LONGEST_SCRAPE`.
+    """
+    text = b""
+    while part := reply.read1(65536):
+        text += part
+        if len(text) > LONGEST_SCRAPE:
+            raise OSError(f"longer than {LONGEST_SCRAPE >> 20} MiB")
+    return text
+
+
+def fetch(
+    url: str, *, seconds: float = FETCH_SECONDS, again: float = SECOND_FETCH_SECONDS
+) -> Scrape | NoScrape:
+    """Scrape `url`, of http or https, without a proxy; labelled samples are left out.
+
+    After a time-out it is tried once more, for `again` seconds: the machine may be busy.
+    """
+    result = _fetch_within(url, seconds)
+    timed_out = isinstance(result, NoScrape) and result.timed_out
+    return _fetch_within(url, again) if timed_out else result
+
+
+def fetch_through(socket_path: str, url: str) -> Scrape | NoScrape:
+    """Scrape an endpoint through a Unix socket. `url` only names it in messages."""
+    connection = _SocketConnection(socket_path)
+    with closing(connection):
+        try:
+            connection.request("GET", "/metrics")
+            text = _read(connection.getresponse())
+        except (OSError, http.client.HTTPException) as error:
+            return NoScrape(url, f"{url} does not answer: {error}")
+    return read(url, text)
+
+
+class _SocketConnection(http.client.HTTPConnection):
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=SECOND_FETCH_SECONDS)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = system.connect_to(self._path, self.timeout)
+
+
+def _fetch_within(url: str, seconds: float) -> Scrape | NoScrape:
+    """Scrape once with an overall timeout. A thread stuck on a slow endpoint is abandoned."""
+    scraped: SimpleQueue[Scrape | NoScrape] = SimpleQueue()
+    threading.Thread(target=lambda: scraped.put(_fetch(url, seconds)), daemon=True).start()
+    try:
+        return scraped.get(timeout=seconds)
+    except Empty:
+        return _timed_out(url, seconds)
+
+
+def _fetch(url: str, seconds: float) -> Scrape | NoScrape:
+    try:
+        with _opener(url).open(url, timeout=seconds) as reply:
+            text = _read(reply)
+    except HTTPError as error:
+        return NoScrape(url, f"{url} answered {error.code} {error.reason}")
+    except (OSError, http.client.HTTPException) as error:
+        reason = getattr(error, "reason", error)
+        if isinstance(reason, TimeoutError):
+            return _timed_out(url, seconds)
+        return NoScrape(url, f"{url} does not answer: {reason}")
+    return read(url, text)
+
+
+def _timed_out(url: str, seconds: float) -> NoScrape:
+    return NoScrape(url, f"{url} gives no answer within {seconds:g} s", timed_out=True)
+
+
+def read(url: str, text: bytes) -> Scrape | NoScrape:
+    """Parse the Prometheus text scraped from `url`, ignoring samples with labels."""
+    from prometheus_client.parser import text_string_to_metric_families
+
+    try:
+        families = list(text_string_to_metric_families(text.decode()))
+    except ValueError as error:
+        return NoScrape(url, f"{url} gives no metrics: {error}")
+    samples = (sample for family in families for sample in family.samples)
+    return Scrape(
+        url, {sample.name: float(sample.value) for sample in samples if not sample.labels}
+    )

@@ -1,0 +1,187 @@
+"""The metrics of one server and of the queues in it, read over one connection."""
+
+import itertools
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from sturdis.access.bullmq import queues, search
+from sturdis.access.local import clock
+from sturdis.access.metrics import samples as metrics_samples
+from sturdis.access.metrics import server
+from sturdis.access.metrics.queues import examine, look
+from sturdis.access.metrics.samples import Sample
+from sturdis.access.redis.client import KEYS_A_STEP, RefusedError
+from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.errors import SturdisError
+from sturdis.model import replies as infos
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import QueueFigures
+from sturdis.model.replies import Reply
+from sturdis.model.servers import DATABASES
+
+if TYPE_CHECKING:
+    from sturdis.model.bullmq.queues import Queue
+
+EVERY_SECONDS = 10.0
+"""Minimum pause between two searches for queues."""
+
+REST = 4
+"""Minimum pause after a search, as a multiple of its duration.
+
+A million keys take 15 to 23 s, so searching costs the server 0.6 to 1.3 s in every 75 to 115 s;
+docs/decisions/monitoring.md#queue-metrics.
+"""
+
+SHARE = 0.1
+"""Maximum share of the time spent in SCAN steps during a search. It pauses in between."""
+
+
+FIRST_SEARCH_SECONDS = 1.0
+"""How long scrapes wait for the first search, which runs without pauses for that time.
+
+That is enough for 100,000 keys.
+"""
+
+
+class QueueSearch:
+    """Searches for queues repeatedly in a background thread. After an error it retries."""
+
+    def __init__(self, link: ReconnectingLink, *, every_seconds: float = EVERY_SECONDS) -> None:
+        self._link = link
+        self._every_seconds = every_seconds
+        self._closing = threading.Event()
+        self._tried = threading.Event()
+        self._wait_until = 0.0
+        self._found: Mapping[Queue, QueueFigures] = {}
+        """Never changed, only replaced: scrapes read it in another thread."""
+        self._thread: threading.Thread | None = None
+        self.is_complete = False
+        """Whether all keys have been searched."""
+        self.examined = 0
+        """About how many keys the current search has examined."""
+
+    def start(self) -> None:
+        """Start searching, unless that was done before."""
+        if self._thread is None:
+            self._wait_until = time.monotonic() + FIRST_SEARCH_SECONDS
+            self._thread = threading.Thread(target=self._run, daemon=True)
+            self._thread.start()
+
+    def found(self) -> Sequence[QueueFigures]:
+        """Return the queues found so far. Waits briefly for the first search to finish."""
+        self._tried.wait(max(0.0, self._wait_until - time.monotonic()))
+        return tuple(self._found.values())
+
+    def close(self) -> None:
+        """Stop, and return when it has stopped."""
+        self._closing.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        while not self._closing.is_set():
+            began = time.monotonic()
+            try:
+                self._search()
+            except RefusedError:  # The user may not read the keys.
+                self._found, self.is_complete, self.examined = {}, False, 0
+            except SturdisError:  # The scrape hits the same error, and reports it.
+                pass
+            self._tried.set()
+            self._closing.wait(max(self._every_seconds, REST * (time.monotonic() - began)))
+
+    def _search(self) -> None:
+        """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
+        current: dict[Queue, QueueFigures] = {}
+        began, self.examined = time.monotonic(), 0
+        for named in queues.named_queues(self._link):
+            new = tuple(named - current.keys())
+            current |= {figures.queue: figures for figures in look(self._link, new, clock.now_ms())}
+            self._found = {**self._found, **current}
+            self.examined += KEYS_A_STEP
+            now = time.monotonic()
+            pause = 0.0 if now < self._wait_until else (now - began) * (1 / SHARE - 1)
+            if self._closing.wait(pause):
+                return
+            began = time.monotonic()
+        self._found = current
+        self.is_complete = True
+
+
+class MetricsSource:
+    """Reads the server at `address`, from the first `read` until `close`.
+
+    Args:
+        address: The server, with credentials. Only queues in its database are reported.
+        search_seconds: Pause between two searches for queues.
+    """
+
+    def __init__(self, address: Address, *, search_seconds: float = EVERY_SECONDS) -> None:
+        self._db = address.db
+        self._link = ReconnectingLink(address)
+        self._search = QueueSearch(self._link, every_seconds=search_seconds)
+        self._scrapes = itertools.count(1)
+
+    def read(self) -> list[Sample]:
+        """Return the samples of one scrape. A server that does not answer gets `redis_up` 0."""
+        began = time.perf_counter()
+        try:
+            samples, refusal = self._read()
+        except SturdisError as error:
+            samples, refusal = [], error.code
+        if refusal:
+            samples = [server.UP(0)]
+        return [
+            *samples,
+            server.SCRAPES(next(self._scrapes)),
+            server.SCRAPE_SECONDS(time.perf_counter() - began),
+            server.SCRAPE_ERROR(int(bool(refusal)), refusal),
+        ]
+
+    def close(self) -> None:
+        """Stop searching and close the connection."""
+        self._search.close()
+        self._link.close()
+
+    def _read(self) -> tuple[list[Sample], str]:
+        """Query the server; return the samples, and the error's first word if INFO failed."""
+        answer, databases = self._link.call_all(
+            [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
+        )
+        if not isinstance(answer, bytes):
+            return [], infos.bare(answer).decode().split(" ")[0]
+        info = infos.parse(answer.decode(errors="replace"))
+        samples = list(server.samples(info, _number(databases)))
+        if info.get("loading") == "0":
+            samples += self._of_queues(info)
+        return samples, ""
+
+    def _of_queues(self, info: Mapping[str, str]) -> list[Sample]:
+        self._search.start()
+        known, now_ms = self._search.found(), clock.now_ms()
+        names = [figures.queue for figures in metrics_samples.chosen(known)]
+        is_searched, examined = self._search.is_complete, self._search.examined
+        try:
+            current = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
+        except RefusedError:  # The user may not read the keys.
+            current, is_searched, examined = [], False, 0
+        sizes = search.database_sizes(info)
+        own_keys = sizes.pop(self._db, 0)
+        unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own_keys - examined))
+        left_out = len(known) - len(names)
+        return list(
+            metrics_samples.queue_samples(
+                current, now_ms, left_out=left_out, is_searched=is_searched, unsearched=unsearched
+            )
+        )
+
+
+def _number(databases: Reply) -> int:
+    """Parse the reply to CONFIG GET databases; use the default if that was refused."""
+    match databases:
+        case (b"databases", bytes(number)):
+            return int(number)
+        case _:
+            return DATABASES

@@ -1,0 +1,51 @@
+"""Finds a server's current address after a failover, for long-running commands."""
+
+from dataclasses import replace
+
+from sturdis.access.reach import login
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import sentinels
+from sturdis.errors import AccessError, TargetError
+from sturdis.model.address import Address
+
+
+def can_fail_over(server: Reached) -> bool:
+    """Return whether another server takes over when this one fails."""
+    return server.kind in ("sentinel", "cluster")
+
+
+def sentinel_addresses(server: Reached) -> list[Address]:
+    """Return the sentinels that answer, each with the login that it accepts."""
+    listed = server.sentinels.addresses if server.sentinels else ()
+    credentials = replace(server.address, db=0, path="", password_offered=True)
+    addresses = (
+        _log_in(replace(credentials, host=address.host, port=address.port)) for address in listed
+    )
+    return [address for address in addresses if address]
+
+
+def current_address(server: Reached) -> Address:
+    """Return the master that the sentinels name, or a node of a Cluster that answers.
+
+    The fallback is the address that was first reached.
+    """
+    if server.kind == "cluster":
+        nodes = map(_log_in, (server.address, *server.masters))
+        return next(filter(None, nodes), server.address)
+    if server.kind != "sentinel" or server.sentinels is None:
+        return server.address
+    name = server.sentinels.master_name
+    views = (
+        sentinels.ask(str(address), address, name)[0] for address in sentinel_addresses(server)
+    )
+    if master := sentinels.named_in(views):
+        host, _colon, port = master.rpartition(":")
+        return replace(server.address, host=host, port=int(port))
+    return server.address
+
+
+def _log_in(address: Address) -> Address | None:
+    try:
+        return login.identify(address).address
+    except (AccessError, TargetError):
+        return None

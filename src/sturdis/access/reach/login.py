@@ -1,0 +1,116 @@
+"""Logs in at an address, and identifies what answers: server, replica, sentinel or cluster."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Literal, NamedTuple
+
+from sturdis.access.redis import client, dragonfly, eviction, histograms, sentinels
+from sturdis.access.redis.client import Link
+from sturdis.errors import AccessError, TargetError
+from sturdis.model import providers, replies
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply
+from sturdis.model.target import EvictionRisk
+
+
+class Identity(NamedTuple):
+    """A server's mode and role, as it reports them."""
+
+    address: Address
+    """The address with the credentials that the server accepted."""
+    mode: Literal["standalone", "sentinel", "cluster"]
+    is_replica: bool = False
+    master: str = ""
+    """HOST:PORT of a replica's master, if it says so."""
+    run_id: str = ""
+    keys: int | None = None
+    """The keys in all its databases; None: it does not say."""
+    eviction_risk: EvictionRisk = EvictionRisk()
+
+
+def identify(address: Address) -> Identity:
+    """Log in, and return the identity of the server.
+
+    A sentinel has no databases and often no password. Those in the address are then meant for its
+    master.
+
+    Raises:
+        UsageError: `usage.tls`.
+        TargetError: No Redis answers, or it has no such database.
+        AccessError: The server refuses the credentials.
+    """
+    try:
+        return _ask(client.admitted(address))
+    except (AccessError, TargetError) as error:
+        if error.code not in ("access.denied", "target.refused"):
+            raise
+        identity = _as_sentinel(address)
+        if identity is None:
+            raise
+        return identity
+
+
+def _as_sentinel(address: Address) -> Identity | None:
+    """Return the sentinel that accepts the address without its database, or without any login."""
+    for candidate in dict.fromkeys((replace(address, db=0), address.without_login())):
+        if candidate != address:
+            try:
+                identity = _ask(client.admitted(candidate))
+            except (AccessError, TargetError):
+                continue
+            return identity if identity.mode == "sentinel" else None
+    return None
+
+
+def _ask(address: Address) -> Identity:
+    with Link(address, life_seconds=client.LINK_SECONDS) as link:
+        info = client.info(link)
+        if isinstance(info, Unseen):  # no ACL denies HELLO
+            info = sentinels.fields(link.call("HELLO", 2))
+        modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
+        if "sentinel" in modes:
+            return Identity(address, "sentinel")
+        says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
+        is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
+        eviction_risk = _eviction_risk(link, info)
+    master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
+    if provider := providers.of(address, info):
+        address = replace(address, provider=provider.key)
+    return Identity(
+        address,
+        "cluster" if is_cluster else "standalone",
+        info.get("role") in ("slave", "replica"),
+        master,
+        info.get("run_id", ""),
+        replies.key_count(info),
+        eviction_risk,
+    )
+
+
+def _eviction_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
+    risk = _histogram_risk(link, info)
+    warnings = (risk.warning, _eviction_order_warning(link, info))
+    return EvictionRisk("\n".join(filter(None, warnings)), risk.refusal)
+
+
+def _histogram_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
+    if not histograms.may_not_fit(info):
+        return EvictionRisk()
+    latencystats = client.info(link, "latencystats")
+    if isinstance(latencystats, Unseen):
+        return EvictionRisk()
+    return histograms.risk(info, latencystats)
+
+
+def _eviction_order_warning(link: Link, info: Mapping[str, str]) -> str:
+    if not eviction.is_imminent(info):
+        return ""
+    if not eviction.may_have_no_touch(info):
+        return eviction.warning(info, "it needs Redis 7.2 or later")
+    reply = link.call(*eviction.NO_TOUCH)
+    if not isinstance(reply, ErrorReply):
+        return ""
+    if reply.forbidden:
+        return eviction.warning(info, "this user lacks the permission +client|no-touch")
+    return eviction.warning(info, "the server refuses it")

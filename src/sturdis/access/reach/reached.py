@@ -1,0 +1,125 @@
+"""A server that accepted our login: its kind, its addresses, and the checks of what it supports."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Literal
+
+from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.cluster import ClusterLink
+from sturdis.errors import TargetError
+from sturdis.model import providers
+from sturdis.model.address import Address, Sentinels, covering
+from sturdis.model.commands import Commands
+from sturdis.model.slots import SlotMap
+from sturdis.model.target import RunningUp
+
+if TYPE_CHECKING:
+    from sturdis.access.reach.pod import Container
+
+Kind = Literal["single", "replica", "sentinel", "cluster", "pod", "sentinel itself"]
+"""`sentinel` is the master of a Sentinel group, and only `cli` gets a `sentinel itself`. `cluster`
+is a Redis Cluster, not Kubernetes."""
+
+
+@dataclass(frozen=True)
+class Reached:
+    """A server that has accepted our login."""
+
+    address: Address
+    """The address with credentials: a Sentinel group's master, or the named node of a Cluster."""
+    name: str
+    """The server's name in messages."""
+    commands: Commands
+    """Builds suggested commands for the same server."""
+    kind: Kind
+    origin: str
+    """Where its name came from, such as `REDIS_URL` or `the command line`."""
+    masters: tuple[Address, ...]
+    """The servers to read for the whole data set: `address` alone, except in a Cluster."""
+    unreached: Mapping[str, str] = field(default_factory=dict)
+    """The parts of a Cluster that `masters` lacks, each with the reason."""
+    slots: SlotMap | None = None
+    """The nodes of a Cluster, if they may be listed."""
+    replica_of: str = ""
+    """HOST:PORT of its master, if it is a replica."""
+    sentinels: Sentinels | None = None
+    running: RunningUp | None = None
+    """The `up` that runs it, if there is one."""
+    container: "Container | None" = None
+    """Its container, if it is in a pod."""
+
+    def __iter__(self) -> Iterator[Any]:
+        """Unpack as the tuple that `verify.run.reach` has always yielded."""
+        return iter((self.address, self.name, self.commands))
+
+    def without_db(self) -> "Reached":
+        """Return the same server with all its databases."""
+        printed = self.commands.address
+        return replace(
+            self,
+            address=self.address.without_db(),
+            name=covering(self.name),
+            commands=replace(self.commands, address=printed and covering(printed)),
+            masters=tuple(master.without_db() for master in self.masters),
+        )
+
+    @property
+    def provider(self) -> providers.Provider | None:
+        """The managed service that runs it; None: none is recognised."""
+        return providers.of(self.address)
+
+    @property
+    def described(self) -> str:
+        """The server and where its name came from, for the plan of a change."""
+        detail = ""
+        if self.kind == "sentinel" and self.sentinels is not None:
+            detail = f", the master of {self.sentinels.master_name}"
+        elif self.kind == "sentinel itself":
+            detail = ", a sentinel"
+        elif self.kind == "cluster":
+            detail = ", a node of a Redis Cluster"
+        return f"{self.name}{detail} (from {self.origin})"
+
+    def link(
+        self,
+        master: Address | None = None,
+        *,
+        reply_seconds: float | None = REPLY_SECONDS,
+        life_seconds: float | None = None,
+    ) -> Link:
+        """Connect to `address`, or to one of `masters`. In a Cluster the link follows redirects.
+
+        Raises:
+            SturdisError: As for `Link`.
+        """
+        connect = ClusterLink if self.kind == "cluster" else Link
+        address = master or self.address
+        return connect(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
+
+    def require_master(self, verb: str) -> None:
+        """Refuse a replica, for a verb that writes.
+
+        Raises:
+            TargetError: `target.replica`.
+        """
+        if self.kind == "replica":
+            raise TargetError(
+                "target.replica",
+                f"{self.name} is a replica, and `{verb}` needs the master",
+                why=f"it replicates {self.replica_of or 'another server'}",
+                do="name the master, or one of its sentinels",
+            )
+
+    def require_one_server(self, verb: str, instead: str) -> None:
+        """Refuse a Redis Cluster, for a verb that would cover one node; `instead` is what to do.
+
+        Raises:
+            TargetError: `target.cluster`.
+        """
+        if self.kind == "cluster":
+            raise TargetError(
+                "target.cluster",
+                f"{self.name} is a node of a Redis Cluster, which `{verb}` cannot cover",
+                why=f"each master has only a part of the keys, and `{verb}` works on one server",
+                do=instead,
+            )

@@ -1,0 +1,95 @@
+"""The sentinels of a deployment in a cluster, and the pod of the master that they name."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis import sentinels
+from sturdis.errors import ClusterError, suppress_codes
+from sturdis.model.address import Address
+from sturdis.model.facts import ReplicaView, SentinelFacts, SentinelView
+from sturdis.model.manifests import POD, SERVICE, Ref
+from sturdis.model.render import metadata, objects
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.servers import SENTINEL_PORT
+from sturdis.model.spec import Spec
+
+
+@dataclass(frozen=True)
+class Serving:
+    """The pod that clients write to."""
+
+    place: ClusterDeployment
+    sentinels: SentinelFacts | None = None
+    """None: the deployment has one server."""
+
+
+def find_serving(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Serving:
+    """Return the master's pod, or the first existing pod if no sentinel names a master.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment's spec.
+        login: The password of the user sturdis, or why it cannot be read.
+
+    Raises:
+        ClusterError: The cluster does not answer.
+    """
+    if not metadata.is_replicated(spec):
+        return Serving(objects.place(spec))
+    facts = _named(_ask(cluster, spec, login), _names_of_addresses(cluster, spec))
+    pods = [metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec)]
+    named = [name for name in pods if name == sentinels.named_in(facts.sentinels)]
+    existing = (name for name in (*named, *pods) if cluster.get(Ref(POD, name, spec.namespace)))
+    return Serving(objects.place(spec, pods.index(next(existing, pods[0]))), facts)
+
+
+def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> SentinelFacts:
+    views: list[SentinelView] = []
+    replicas: tuple[ReplicaView, ...] = ()
+    name = metadata.master_name(spec)
+    for number in metadata.pod_numbers(spec):
+        pod = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
+        try:
+            if isinstance(login, ClusterError):
+                raise login
+            with PortForward(cluster, pod, SENTINEL_PORT) as forward:
+                forward.try_once()
+                address = Address("", username=STURDIS.name, password=login, path=forward.path)
+                view, its_replicas = sentinels.ask(pod.name, address, name)
+        except ClusterError as error:
+            view, its_replicas = SentinelView(pod.name, trouble=error.why), ()
+        views.append(view)
+        replicas = replicas or its_replicas
+    return SentinelFacts(name, tuple(views), replicas)
+
+
+def _names_of_addresses(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
+    """Return the pod to which each Service's address leads, as far as they may be read."""
+    with suppress_codes("cluster.forbidden"):
+        pod_by_ip = {}
+        for number in metadata.pod_numbers(spec):
+            name = metadata.pod_name(spec, number)
+            service = cluster.get(Ref(SERVICE, name, spec.namespace))
+            if service is not None:
+                pod_by_ip[str(service["spec"].get("clusterIP"))] = name
+        return pod_by_ip
+    return {}
+
+
+def _named(facts: SentinelFacts, names: Mapping[str, str]) -> SentinelFacts:
+    """Return the facts with Service addresses replaced by pod names."""
+
+    def name(place: str) -> str:
+        host = place.removeprefix("redis://").rpartition(":")[0].strip("[]")
+        return names.get(host, place)
+
+    return replace(
+        facts,
+        sentinels=tuple(replace(view, master=name(view.master)) for view in facts.sentinels),
+        replicas=tuple(replace(view, address=name(view.address)) for view in facts.replicas),
+    )

@@ -1,0 +1,164 @@
+"""Resolves a request to a server, logs in, and detects its topology."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis.access.local import dotenv, passwords
+from sturdis.access.local.running import resolve
+from sturdis.access.reach import login, sentinel
+from sturdis.access.reach.login import Identity
+from sturdis.access.reach.reached import Kind, Reached
+from sturdis.access.redis import client
+from sturdis.errors import AccessError, TargetError, UsageError
+from sturdis.model import providers
+from sturdis.model.address import APPLICATION_PASSWORD_VARIABLE, PASSWORD_VARIABLE, URL_VARIABLE
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import (
+    APPLICATION_VARIABLES,
+    ClusterRequest,
+    ResolvedTarget,
+    TargetRequest,
+    choose,
+)
+
+__all__ = ["Reached", "at_address", "enter", "locate", "reach"]
+
+
+def locate(
+    target: TargetRequest | str | None, *, reads_only: bool = False, redis_url: bool = False
+) -> ResolvedTarget:
+    """Return the address that a request means, without connecting.
+
+    Args:
+        target: The request, or an address; None: STURDIS_TARGET, else the running `up`.
+        reads_only: The caller changes nothing, so REDIS_URL, REDIS_HOST and `.env` serve too.
+        redis_url: REDIS_URL serves although the caller changes something; it must then say so.
+
+    Raises:
+        UsageError: The address is invalid.
+        TargetError: `target.none` or `target.ambiguous`.
+    """
+    request = target if isinstance(target, TargetRequest) else TargetRequest(target)
+    fallbacks = APPLICATION_VARIABLES if reads_only else (URL_VARIABLE,) if redis_url else ()
+    request = replace(request, fallbacks=fallbacks)
+    try:
+        resolved = resolve(request)
+    except TargetError as error:
+        may_fall_back = reads_only and error.code == "target.none"
+        if not (may_fall_back and request.dotenv and request.on_dotenv):
+            raise
+        resolved = _from_dotenv(request, Path(request.dotenv))
+        request.on_dotenv(f"note: the target is {resolved.address}, from {resolved.origin}")
+    if resolved.running and resolved.running.at.password_file and resolved.address.password is None:
+        with suppress(AccessError):  # the login then asks for the password
+            password = passwords.read_password(resolved.running.at.password_file).password
+            return structs.replace(resolved, address=replace(resolved.address, password=password))
+    return resolved
+
+
+def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
+    variables = dotenv.server_variables(path.absolute())
+    has_password = request.password or os.environ.get(PASSWORD_VARIABLE)
+    if variables[APPLICATION_PASSWORD_VARIABLE] and not has_password:
+        # Suggested commands name the address and do not read the file, so they ask for it.
+        request = replace(request, commands=replace(request.commands, password_file="-"))  # noqa: S106
+    try:
+        resolved = choose(replace(request, dotenv=None), {**os.environ, **variables}, ())
+    except UsageError as error:
+        error.what = f"{path}: {error.what}"
+        raise
+    return structs.replace(resolved, origin=f"{resolved.origin} in {path}")
+
+
+def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
+    """Log in to a server that was located, or to its master if it is a sentinel.
+
+    Call it again for the master after a failover. `identity` spares the login if it was made.
+
+    Raises:
+        TargetError: No Redis answers; `target.sentinel`.
+        AccessError: The server refuses the credentials.
+    """
+    identity = identity or login.identify(found.address)
+    commands, running = found.commands, found.running
+    group = running.at.sentinels if running else None
+    if identity.mode == "sentinel":
+        identity, group = sentinel.follow(found, identity.address)
+    address = identity.address
+    provider = providers.of(address)
+    if found.on_billed and provider and provider.bills_commands:
+        found.on_billed(provider.name, identity.keys)
+    if found.on_eviction_risk:
+        found.on_eviction_risk(identity.eviction_risk)
+    named = replace(
+        address, host=found.address.host, port=found.address.port, path=found.address.path
+    )
+    # Only the login shows whether the lone word is a user or a password.
+    if found.address.lone_user and commands.address:
+        password_file = "-" if address.username is None else commands.password_file
+        commands = replace(commands, address=str(named), password_file=password_file)
+    if named != address:  # advice names the sentinel, and so survives a failover
+        commands = replace(commands, address=str(named), master_of=(str(named), str(address)))
+    kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
+    reached = Reached(
+        address, str(address), commands, kind, found.origin, (address,),
+        replica_of=identity.master, sentinels=group, running=running,
+    )  # fmt: skip
+    if identity.mode != "cluster":
+        return reached
+    from sturdis.access.redis import topology
+
+    masters, unreached, slots = topology.find_masters(address)
+    return replace(reached, kind="cluster", masters=masters, unreached=unreached, slots=slots)
+
+
+def at_address(
+    target: TargetRequest | str | None,
+    *,
+    reads_only: bool = False,
+    redis_url: bool = False,
+) -> Reached:
+    """Locate a server outside Kubernetes, and log in; arguments as for `locate`.
+
+    Raises:
+        SturdisError: As for `locate` and `enter`.
+    """
+    return enter(locate(target, reads_only=reads_only, redis_url=redis_url))
+
+
+@contextmanager
+def reach(
+    target: TargetRequest | ClusterRequest | str | None,
+    spec: Spec | None,
+    *,
+    reads_only: bool = False,
+    redis_url: bool = False,
+) -> Iterator[Reached]:
+    """Yield a server at an address or in a pod; a forwarded port closes with the block.
+
+    Raises:
+        SturdisError: As for `at_address`.
+        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+    """
+    if not isinstance(target, ClusterRequest):
+        yield at_address(target, reads_only=reads_only, redis_url=redis_url)
+        return
+    from sturdis.access.kubernetes.api import connect
+    from sturdis.access.reach.pod import ReachedPod
+
+    with (
+        connect(target, spec or load_spec()) as (cluster, wanted),
+        ReachedPod(cluster, wanted, target.password) as pod,
+        pod.explained(),
+    ):
+        address = client.admitted(pod.address)
+        origin = "the current context" if target.context is None else "--context"
+        yield Reached(
+            address, str(pod), cluster.commands, "pod", origin, (address,), container=pod.container
+        )

@@ -1,0 +1,69 @@
+"""Whether a server has the memory for a replica.
+
+When its first replica attaches, a server starts to keep the latest `repl-backlog-size` bytes of
+writes. They count against maxmemory, so they can make it evict jobs or refuse writes.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from sturdis.model.replies import counted_memory, number
+from sturdis.text.units import human_bytes
+
+RESERVE_BYTES = 1 << 20
+"""What must stay free beside the backlog, for the application's connections and next writes."""
+
+SMALLEST_BYTES = 64 << 10
+"""A smaller backlog is not worth suggesting: every reconnection would need a full snapshot."""
+
+
+class Shortfall(NamedTuple):
+    """A replication backlog that does not fit. Sizes are in bytes."""
+
+    backlog: int
+    free: int
+    maxmemory: int
+    policy: str
+
+    @property
+    def why(self) -> str:
+        """The sizes, and what would happen."""
+        effect = "refuse writes" if self.policy == "noeviction" else "evict keys"
+        return (
+            f"Redis would keep a replication backlog of {human_bytes(self.backlog)} "
+            f"(repl-backlog-size) and has {human_bytes(max(0, self.free))} free, "
+            f"so it could {effect}"
+        )
+
+    @property
+    def fix(self) -> str:
+        """The settings that make it fit."""
+        needed = self.maxmemory - self.free + self.backlog + 2 * RESERVE_BYTES
+        raise_limit = f"raise maxmemory to at least {(needed >> 20) + 1}mb"
+        smaller = (self.free - RESERVE_BYTES) // 2
+        if smaller < SMALLEST_BYTES:
+            return raise_limit
+        return f"{raise_limit}, or lower repl-backlog-size to {smaller >> 10}kb"
+
+
+def shortfall(info: Mapping[str, str]) -> Shortfall | None:
+    """Return why a replica must not attach; None if it may, or INFO does not show the sizes."""
+    maxmemory = number(info, "maxmemory")
+    backlog = number(info, "repl_backlog_size")
+    if not maxmemory or not backlog:
+        return None
+    if info.get("repl_backlog_active") == "1":  # all replicas share the backlog that it has
+        return None
+    free = maxmemory - counted_memory(info)
+    if free >= backlog + RESERVE_BYTES:
+        return None
+    return Shortfall(backlog, free, maxmemory, info.get("maxmemory_policy", ""))
+
+
+def size_within_memory(wanted: int, info: Mapping[str, str]) -> int:
+    """Return a size for the backlog that takes at most a quarter of the free memory."""
+    maxmemory = number(info, "maxmemory")
+    if not maxmemory:
+        return wanted
+    free = maxmemory - counted_memory(info)
+    return max(SMALLEST_BYTES, min(wanted, free // 4))

@@ -1,0 +1,584 @@
+"""A connection to Redis that returns replies as plain values and raises Sturdis errors.
+
+It speaks through hiredis. redis-py would take longer to import than most verbs take to run.
+"""
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
+from itertools import chain, islice
+from typing import Any, TypeVar, cast
+
+import hiredis
+
+from sturdis.access import system
+from sturdis.access.redis import budget, eviction, tls
+from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
+from sturdis.access.redis.link_errors import (
+    CONNECT_SECONDS,
+    PROTECTED,
+    TOO_MANY,
+    connection_closed,
+    connection_lost,
+    connection_refused,
+    login_refused,
+    not_heard,
+    quota_used_up,
+    unreachable,
+)
+from sturdis.errors import AccessError, SturdisError, TargetError
+from sturdis.model import providers
+from sturdis.model import replies as infos
+from sturdis.model.address import Address
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, text
+from sturdis.model.slots import tag_of
+from sturdis.text.units import printable
+
+
+def sentinel(address: Address, commands: Commands) -> TargetError:
+    """Return the error that a Sentinel answers at the address."""
+    return TargetError(
+        "target.sentinel",
+        f"{address} is a Sentinel, not a server with data",
+        why="INFO reports the mode sentinel",
+        do=f"{commands.redis('sentinel', 'masters')}    shows the ip and port to verify instead",
+    )
+
+
+def allowed(reply: Reply, refusal: str, do: str) -> Reply:
+    """Return a reply that is no error.
+
+    Raises:
+        TargetError: `target.not_allowed`, with `refusal` as what is wrong.
+    """
+    if isinstance(reply, ErrorReply):
+        raise TargetError("target.not_allowed", refusal, why=reply.text, do=do)
+    return reply
+
+
+REPLY_SECONDS = 5.0
+"""Longest wait for a reply, unless the command blocks."""
+
+LINK_SECONDS = 60.0
+"""Maximum lifetime in seconds of a connection of `verify`, however slowly replies arrive."""
+
+READ_BYTES = 64 << 10
+"""Most bytes that are read at once."""
+
+INCOMPLETE = object()
+"""What hiredis returns while a reply has not arrived whole."""
+
+SET_NAME = ("HELLO", "2", "SETNAME", CLIENT_NAME)
+"""Unlike CLIENT SETNAME, HELLO is open to every user."""
+
+LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
+"""Prefixes of authentication errors."""
+
+
+def packed(command: Command) -> bytes:
+    """Return a command encoded as RESP."""
+    pack = cast("Callable[[Command], bytes]", hiredis.pack_command)  # its stub is too narrow
+    try:
+        return pack(tuple(command))
+    except UnicodeEncodeError:  # a name whose bytes are not UTF-8
+        return pack(tuple(to_bytes(word) if isinstance(word, str) else word for word in command))
+
+
+class Link(AbstractContextManager["Link"]):
+    """A connection, opened on construction and used by one thread.
+
+    Args:
+        address: The server's address, with credentials.
+        reply_seconds: Longest wait for a reply; None: unlimited, for blocking commands.
+        life_seconds: Time after which the connection is closed in any case; None: never.
+
+    Raises:
+        UsageError: `usage.tls`.
+        TargetError: `target.unreachable`, `target.tls`, `target.silent`, `target.refused` or
+            `target.lost`.
+        AccessError: `access.denied`, here or at the first call.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        *,
+        reply_seconds: float | None = REPLY_SECONDS,
+        life_seconds: float | None = None,
+    ) -> None:
+        self._address = address
+        self._reply_seconds = reply_seconds
+        self._life_seconds = life_seconds
+        self._ends_at = None if life_seconds is None else time.monotonic() + life_seconds
+        self._answered = self._overdue = False
+        self._socket: BoundedSocket | None = None
+        self._end: threading.Timer | None = None
+        self._buffer = bytearray(READ_BYTES)
+        self.sent = 0  # commands, which some providers bill
+        self._session: dict[str, Command] = {}
+        """The last commands that changed the state of the connection, by name."""
+        self._is_db_known = True
+        self._open()
+
+    def _open(self) -> None:
+        self._reader = hiredis.Reader(
+            replyError=ErrorReply,  # type: ignore[arg-type]  # its stub allows only exceptions
+            notEnoughData=INCOMPLETE,
+        )
+        self._unread = 0
+        """Number of outstanding replies. After Ctrl-C there may be some that nobody awaits."""
+        if self._ends_at is not None:
+            self._end = threading.Timer(self._ends_at - time.monotonic(), self._cut)
+            self._end.daemon = True
+            self._end.start()
+        try:
+            opened = self._socket = BoundedSocket(_connected(self._address))
+            if self._overdue:
+                self._cut()
+            opened.settimeout(self._reply_seconds or REPLY_SECONDS)
+            self._log_in()
+            if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
+                raise not_heard(self._address, f"its reply to PING is {text(reply)[:40]!r}")
+            self.call(*SET_NAME)
+            opened.settimeout(self._reply_seconds)
+        except SturdisError:
+            self.close()
+            raise
+
+    def reopen(self) -> bool:
+        """Connect again, with the same database selected; False if a transaction prevents that.
+
+        Raises:
+            SturdisError: As on construction.
+        """
+        session = dict(self._session)
+        if "WATCH" in session or "MULTI" in session or not self._is_db_known:
+            return False
+        self.close()
+        self._open()
+        replies = self.call_all([*session.values()])
+        return not any(isinstance(reply, ErrorReply) for reply in replies)
+
+    def _log_in(self) -> None:
+        """Authenticate, and select the database."""
+        username, password = self._address.username, self._address.password
+        if username or password:  # a user may have no password
+            secret = (password or "").encode(errors="surrogateescape")
+            reply = self.call("AUTH", *([username] if username else []), secret)
+            if isinstance(reply, ErrorReply) and "wrong number of arguments" in reply.text:
+                reply = self.call("AUTH", secret)  # before Redis 6 there are no users
+            if isinstance(reply, ErrorReply):
+                raise login_refused(self._address, reply)
+        if self._address.db:
+            reply = self.call("SELECT", self._address.db)
+            if isinstance(reply, ErrorReply):
+                raise connection_refused(self._address, reply)
+
+    @property
+    def address(self) -> Address:
+        """The address that this connection was opened to, with credentials."""
+        return self._address
+
+    @property
+    def db(self) -> int:
+        """The number of the selected database."""
+        return self._address.db
+
+    @property
+    def is_of_db(self) -> bool:
+        """Whether the address names a database, and so refers to that database only."""
+        return self._address.is_of_db
+
+    @property
+    def user(self) -> str:
+        """The name of the user."""
+        return self._address.username or "default"
+
+    def call(self, *words: str | bytes | int) -> Reply:
+        """Return the reply to a command.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+            AccessError: `access.denied`.
+        """
+        (reply,) = self.call_all((words,))
+        return reply
+
+    def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
+        """Return the replies to several commands, sent at once.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+            AccessError: `access.denied`.
+        """
+        with self._translated():
+            while self._unread > 0:
+                self._next_reply()
+        self.send(*commands)
+        with self._translated():
+            replies = tuple(self._next_reply() for _ in commands)
+        for command, reply in zip(commands, replies, strict=True):
+            if reply == b"OK" or "MULTI" in self._session:
+                self._track_session(command, reply)
+        return replies
+
+    def _track_session(self, command: Command, reply: Reply) -> None:
+        """Remember the commands whose effect ends with the connection."""
+        name = command[0].decode("latin-1") if isinstance(command[0], bytes) else str(command[0])
+        if name in ("EXEC", "DISCARD"):  # these end a transaction even if it fails
+            self._session.pop("MULTI", None)
+            self._session.pop("WATCH", None)
+        elif name == "SELECT" and reply == b"QUEUED":
+            self._is_db_known = False  # it depends on how the transaction ends
+        elif reply != b"OK":
+            return
+        elif name == "UNWATCH":
+            self._session.pop("WATCH", None)
+        elif name in ("SELECT", "WATCH", "MULTI"):
+            self._session[name] = command
+        elif command in (eviction.NO_TOUCH, eviction.TOUCH):
+            self._session["NO-TOUCH"] = command
+
+    def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
+        """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+        """
+        self.call_all(())
+        replies: list[Any] = []
+        with self._translated():
+            self._unread = len(commands)
+            self._opened.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
+            self._opened.begin_reply()
+            while self._unread > 0:
+                if not (count := self._opened.recv_into(self._buffer)):
+                    raise ConnectionError("the server closed it")
+                self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
+                replies += iter(self._reader.gets, INCOMPLETE)
+                if self._unread != len(commands) - len(replies):
+                    self._unread = len(commands) - len(replies)
+                    self._opened.begin_reply()
+        return replies
+
+    def send(self, *commands: Command) -> None:
+        """Send commands without waiting; each needs one `receive` before the next `call`.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+        """
+        sent = b"".join(map(packed, commands))
+        with self._translated():
+            self._unread += len(commands)
+            self.sent += len(commands)
+            self._opened.sendall(sent)
+
+    def receive(self) -> Reply:
+        """Return the next reply to `send`.
+
+        Raises:
+            TargetError: `target.silent` or `target.lost`.
+            AccessError: `access.denied`.
+        """
+        with self._translated():
+            return self._next_reply()
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor, for waiting on several connections."""
+        return self._socket.inner.fileno() if self._socket else -1
+
+    @contextmanager
+    def patient(self, reply_seconds: float) -> Iterator[None]:
+        """Use a different reply timeout within the block."""
+        with self._translated():
+            opened, timeout = self._opened, self._opened.inner.gettimeout()
+        opened.settimeout(reply_seconds)
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # it was closed meanwhile
+                opened.settimeout(timeout)
+
+    def detach(self) -> socket.socket:
+        """Return the socket for raw use, such as a replication stream.
+
+        Afterwards the link must still be closed, but cannot be used for commands.
+        """
+        self._cancel_timer()
+        return self._opened.inner
+
+    def _next_reply(self) -> Reply:
+        self._opened.begin_reply()
+        while (reply := self._reader.gets()) is INCOMPLETE:
+            count = self._opened.recv_into(self._buffer)
+            if not count:
+                raise ConnectionError("the server closed it")
+            self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # takes any buffer
+        self._answered = True
+        self._unread -= 1
+        if isinstance(reply, ErrorReply):
+            if reply.text.startswith(LOGIN_REFUSED):
+                raise login_refused(self._address, reply)
+            if reply.text.startswith((TOO_MANY, PROTECTED)):
+                raise ConnectionError(reply.text)
+            if providers.is_command_quota(reply.text):
+                raise quota_used_up(self._address, reply)
+        return _plain(reply)
+
+    @property
+    def _opened(self) -> BoundedSocket:
+        if self._socket is None:
+            raise ConnectionError("it was closed")
+        return self._socket
+
+    def _cut(self) -> None:
+        """Close the connection from another thread, which ends any wait for a reply."""
+        self._overdue = True
+        if self._socket is not None:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        """Convert socket errors to ours and close the link, as a late reply would desync it."""
+        try:
+            yield
+        except (OSError, MemoryError, UnboundedReplyError, hiredis.ProtocolError) as error:
+            broken = self._broken(error)
+            self.close()
+            raise broken from error
+
+    def _broken(self, error: Exception) -> TargetError:
+        if self._overdue:
+            why = f"its replies did not arrive within {self._life_seconds:.0f} s"
+        elif isinstance(error, UnboundedReplyError):
+            why = str(error)
+        elif isinstance(error, MemoryError):  # hiredis allocates an array on reading its length
+            why = "there is no memory for what it announces to send"
+        elif isinstance(error, TimeoutError):
+            why = "no reply in time"
+        elif isinstance(error, hiredis.ProtocolError):
+            expects_tls = None if self._answered else tls.expected(self._address)
+            if expects_tls:
+                return expects_tls
+            why = "it does not speak the Redis protocol"
+        else:
+            why = getattr(error, "strerror", None) or str(error)
+            lost = connection_lost if self._answered else connection_closed
+            return lost(self._address, why)
+        return not_heard(self._address, why)
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._cancel_timer()
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    def _cancel_timer(self) -> None:
+        if self._end is not None:
+            self._end.cancel()
+            self._end = None  # a cycle with this link would keep its buffer after the close
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+
+def _connected(address: Address) -> socket.socket:
+    """Return a socket that is connected to the address, with TLS where that is asked for."""
+    context = None if address.tls is None else tls.context(address.tls)
+    try:
+        path = address.path
+        opened = system.connect_to(path, CONNECT_SECONDS) if path else _connected_port(address)
+    except OSError as error:
+        raise unreachable(address, error) from error
+    return opened if context is None else tls.wrap(opened, context, address)
+
+
+def _connected_port(address: Address) -> socket.socket:
+    opened = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    return opened
+
+
+def admitted(address: Address) -> Address:
+    """Return the address with credentials that the server accepts.
+
+    A password from the environment is dropped if the server has none. A lone word before the @ is
+    the user if there is a password, and is otherwise tried as the password first.
+
+    Raises:
+        UsageError: `usage.tls`.
+        TargetError: The server cannot be reached, or does not answer as Redis.
+        AccessError: The server refuses the credentials.
+    """
+    if address.lone_user and address.password is None:
+        try:
+            return admitted(address.with_lone_word_as_password())
+        except AccessError as error:
+            try:
+                Link(address, life_seconds=REPLY_SECONDS).close()  # a user without a password
+            except AccessError:
+                raise error from None
+            return address.with_lone_word_as_user()
+    try:
+        Link(address, life_seconds=REPLY_SECONDS).close()
+    except AccessError as error:
+        if not (address.password_offered and "without any password configured" in error.why):
+            raise
+        address = replace(address, password=None, password_offered=False)
+        Link(address, life_seconds=REPLY_SECONDS).close()
+    return address.with_lone_word_as_user()
+
+
+_PLAIN = frozenset({bytes, int, type(None), ErrorReply})
+
+
+def _plain(reply: object) -> Reply:
+    if isinstance(reply, list):  # a server's settings have a thousand items
+        return tuple([item if type(item) in _PLAIN else _plain(item) for item in reply])
+    if isinstance(reply, dict):  # a map of RESP3, which is a flat array in RESP2
+        return tuple(_plain(item) for pair in reply.items() for item in pair)
+    if reply is None or isinstance(reply, bytes | int | ErrorReply):
+        return reply
+    raise hiredis.ProtocolError(f"not a RESP2 reply: {type(reply)}")
+
+
+Fact = TypeVar("Fact")
+
+
+AT_ONCE = 1_000
+"""Most commands that are sent at once: other clients wait about 1 ms for them."""
+
+
+class RefusedError(Exception):
+    """The server refused a command. The message contains its error reply."""
+
+
+class NoRoomError(RefusedError):
+    """A reply might not fit into the server's free memory, or exceeds its limit for replies."""
+
+    def __init__(self, command: Command) -> None:
+        subject = "CLIENT LIST" if command[0] == "CLIENT" else printable(_key_of(command))
+        super().__init__(f"{subject} was not read: {budget.NO_ROOM.text}")
+
+
+Connection = budget.Connection
+
+
+def ask(
+    connection: Connection, commands: Iterable[Command], *, measure: bool = True
+) -> list[Reply]:
+    """Return the replies to any number of commands, within the server's budget for replies.
+
+    Without `measure`, the caller has seen to that.
+
+    Raises:
+        RefusedError: As for `checked`.
+    """
+    replies: list[Reply] = []
+    remaining = iter(commands)
+    while sent := tuple(islice(remaining, AT_ONCE)):
+        received = budget.call_all(connection, sent) if measure else budget.send(connection, sent)
+        for command, reply in zip(sent, received, strict=True):
+            is_refused = isinstance(reply, ErrorReply) and reply.withheld
+            if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0
+                replies.append(_scores_one_by_one(connection, command))
+            else:
+                replies.append(checked(command, reply))
+    return replies
+
+
+def _scores_one_by_one(connection: Connection, zmscore: Command) -> Reply:
+    """Return what ZMSCORE would reply, including its single error for a key of another type."""
+    commands = (("ZSCORE", zmscore[1], member) for member in zmscore[2:])
+    scores = tuple(ask(connection, commands, measure=False))
+    return next((score for score in scores if isinstance(score, ErrorReply)), scores)
+
+
+def checked(command: Command, reply: Reply) -> Reply:
+    """Return the reply to a command.
+
+    Raises:
+        NoRoomError: The command was not sent.
+        RefusedError: It was refused, unless its key cannot be BullMQ's.
+    """
+    if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
+        if reply is budget.NO_ROOM:
+            raise NoRoomError(command)
+        raise RefusedError(f"{command[0]!s} is refused: {reply.text}")
+    return reply
+
+
+def _key_of(command: Command) -> str:
+    return text(command[1]) if isinstance(command[1], bytes) else str(command[1])
+
+
+def _is_foreign(command: Command, reply: ErrorReply) -> bool:
+    """Return whether an error shows that a key is not BullMQ's.
+
+    It has another type, or is on another cluster node without a hash tag, which queues need.
+    """
+    if reply.text.startswith(("MOVED", "ASK")):
+        return not tag_of(_key_of(command))
+    return reply.text.startswith(("WRONGTYPE", "CROSSSLOT"))
+
+
+def ask_each(connection: Connection, batches: Iterable[Sequence[Command]]) -> list[list[Reply]]:
+    """Return the replies to several batches of commands, by batch.
+
+    Raises:
+        RefusedError: As for `ask`.
+    """
+    batches = tuple(batches)
+    replies = iter(ask(connection, chain.from_iterable(batches)))
+    return [list(islice(replies, len(batch))) for batch in batches]
+
+
+def info(connection: Link, *section: str) -> Mapping[str, str] | Unseen:
+    """Return the fields of INFO, or of a section of it."""
+    reply = connection.call("INFO", *section)
+    if isinstance(reply, ErrorReply):
+        return Unseen(f"INFO is refused: {reply.text}")
+    return infos.parse(text(reply))
+
+
+def seen(look: Callable[[], Fact]) -> Fact | Unseen:
+    """Return the result of `look`, or `Unseen` if the server refused a command."""
+    try:
+        return look()
+    except RefusedError as error:
+        return Unseen(str(error))
+
+
+KEYS_A_STEP = 1000
+"""SCAN's default COUNT here: the number of keys that one call examines."""
+
+
+def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator[list[bytes]]:
+    """Yield the keys of each SCAN call, possibly with duplicates. `words` are SCAN's options.
+
+    Raises:
+        TargetError: The server does not answer, or `target.refused`.
+    """
+    cursor, at_once = b"0", budget.page(link, at_once)
+    while True:
+        (step,) = link.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
+        if isinstance(step, ErrorReply):
+            raise TargetError(
+                "target.refused",
+                "the server refused to list its keys",
+                why=step.text,
+                do="allow the user to run SCAN, and to read the queues' keys",
+            )
+        cursor, keys = step if isinstance(step, tuple) else (b"0", ())
+        yield [key for key in keys if isinstance(key, bytes)]
+        if cursor == b"0":
+            return

@@ -1,0 +1,129 @@
+"""A connection to a node of a Redis Cluster that follows MOVED and ASK."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.model.address import Address
+from sturdis.model.replies import Command, ErrorReply, Reply
+
+MOST_REDIRECTS = 5
+"""After this many redirects, the redirect itself is returned as the reply."""
+
+
+class Redirect(NamedTuple):
+    """The destination of a MOVED or ASK redirect. An empty host means the same host."""
+
+    host: str
+    port: int
+    is_ask: bool
+
+
+def redirect_of(reply: Reply) -> Redirect | None:
+    """Parse `MOVED 3999 10.0.0.2:6379` or `ASK …`; None: any other reply."""
+    if not isinstance(reply, ErrorReply):
+        return None
+    match reply.text.split(" "):
+        case ["MOVED" | "ASK" as word, _slot, endpoint]:
+            host, _colon, port = endpoint.rpartition(":")
+            if port.isdecimal() and host != "?":
+                return Redirect(host.strip("[]"), int(port), word == "ASK")
+    return None
+
+
+def _is_open_after(command: Command, *, was_open: bool) -> bool:
+    """Return whether a transaction is open after a command."""
+    name = (command[0] if isinstance(command[0], bytes) else str(command[0]).encode()).upper()
+    return name == b"MULTI" or (was_open and name not in (b"EXEC", b"DISCARD", b"RESET"))
+
+
+def units(commands: Sequence[Command]) -> Iterator[range]:
+    """Yield the positions of each command, or of each whole MULTI … EXEC."""
+    start, in_transaction = 0, False
+    for position, command in enumerate(commands):
+        in_transaction = _is_open_after(command, was_open=in_transaction)
+        if not in_transaction:
+            yield range(start, position + 1)
+            start = position + 1
+
+
+class ClusterLink(Link):
+    """A `Link` whose `call` and `call_all` send redirected commands to the node that is named.
+
+    A redirected command has not run, so it is safe to send again; the same holds for a whole
+    transaction within one `call_all`. Commands without keys, such as SCAN, stay on this node.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        *,
+        reply_seconds: float | None = REPLY_SECONDS,
+        life_seconds: float | None = None,
+    ) -> None:
+        self._nodes: dict[tuple[str, int], Link] = {}
+        self._is_in_transaction = False
+        """Whether a MULTI of an earlier call is open: what it queues must not run elsewhere."""
+        super().__init__(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
+
+    @property
+    def other_nodes(self) -> list[Link]:
+        """The connections to the nodes that commands have been redirected to."""
+        return [*self._nodes.values()]
+
+    def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
+        """Return the replies to several commands, each from the node that serves its keys.
+
+        Raises:
+            SturdisError: As for `Link`, also of another node.
+        """
+        replies = list(super().call_all(commands))
+        was_open = self._is_in_transaction
+        for command in commands:
+            self._is_in_transaction = _is_open_after(command, was_open=self._is_in_transaction)
+        if was_open or not any(isinstance(reply, ErrorReply) for reply in replies):
+            return tuple(replies)
+        for _ in range(MOST_REDIRECTS):
+            redirected: dict[Redirect, list[range]] = {}
+            for unit in units(commands):
+                if redirect := next(
+                    filter(None, (redirect_of(replies[position]) for position in unit)), None
+                ):
+                    redirected.setdefault(redirect, []).append(unit)
+            if not redirected:
+                break
+            for redirect, redirected_units in redirected.items():
+                self._send_again(redirect, redirected_units, commands, replies)
+        return tuple(replies)
+
+    def _send_again(
+        self,
+        redirect: Redirect,
+        spans: Sequence[range],
+        commands: Sequence[Command],
+        replies: list[Reply],
+    ) -> None:
+        """Resend commands to another node, and put its replies in place of the redirects."""
+        asking = [None] if redirect.is_ask else []
+        positions = [position for unit in spans for position in (*asking, *unit)]
+        sent = [("ASKING",) if position is None else commands[position] for position in positions]
+        for position, reply in zip(positions, self._node(redirect).call_all(sent), strict=True):
+            if position is not None:
+                replies[position] = reply
+
+    def _node(self, redirect: Redirect) -> Link:
+        host = redirect.host or self._address.host
+        if (host, redirect.port) not in self._nodes:
+            self._nodes[host, redirect.port] = Link(
+                replace(self._address, host=host, port=redirect.port, path=""),
+                reply_seconds=self._reply_seconds,
+                life_seconds=self._life_seconds,
+            )
+        return self._nodes[host, redirect.port]
+
+    def close(self) -> None:
+        """Close the connections to all nodes."""
+        while self._nodes:
+            self._nodes.popitem()[1].close()
+        super().close()

@@ -1,0 +1,53 @@
+"""Whether reading from a nearly full server would change which keys it evicts next.
+
+Under an LRU or LFU policy, a read makes a key look recently used. After a search through old
+completed jobs, the server would evict waiting jobs first. CLIENT NO-TOUCH prevents that.
+"""
+
+from collections.abc import Mapping
+
+from sturdis.model import servers
+from sturdis.model.replies import Command, counted_memory, number
+from sturdis.text.units import human_bytes
+
+NO_TOUCH: Command = ("CLIENT", "NO-TOUCH", "ON")
+TOUCH: Command = ("CLIENT", "NO-TOUCH", "OFF")
+
+NO_TOUCH_SINCE = (7, 2)
+
+NEARLY_FULL = 0.75
+"""The share of maxmemory from which evictions are expected before other reads restore the order."""
+
+
+def depends_on_reads(info: Mapping[str, str]) -> bool:
+    """Return whether reads affect evictions, or may because INFO does not show the policy."""
+    policy = info.get("maxmemory_policy")
+    return policy is None or policy.endswith(("-lru", "-lfu"))
+
+
+def may_have_no_touch(info: Mapping[str, str]) -> bool:
+    """Return whether a server is new enough for CLIENT NO-TOUCH, or hides its version."""
+    release = servers.release_of(*servers.told(info))
+    return release is None or release.version >= NO_TOUCH_SINCE
+
+
+def is_imminent(info: Mapping[str, str]) -> bool:
+    """Return whether a server is about to evict the keys that were read least."""
+    limit = number(info, "maxmemory")
+    is_nearly_full = limit > 0 and counted_memory(info) >= NEARLY_FULL * limit
+    return is_nearly_full and "maxmemory_policy" in info and depends_on_reads(info)
+
+
+def warning(info: Mapping[str, str], reason: str) -> str:
+    """Return the warning before a bulk read. `reason` says why CLIENT NO-TOUCH is unavailable."""
+    used = human_bytes(counted_memory(info))
+    limit = human_bytes(number(info, "maxmemory"))
+    policy = info["maxmemory_policy"]
+    at_risk = "waiting jobs" if policy.startswith("allkeys") else "the locks of running jobs"
+    return (
+        f"Redis uses {used} of {limit}, and evicts keys when it is full ({policy}).\n"
+        f"Keys that this command reads count as recently used, so Redis may evict {at_risk} "
+        "before older keys.\n"
+        f"CLIENT NO-TOUCH would prevent that, but {reason}.\n"
+        "To be safe, press Ctrl-C and raise maxmemory first."
+    )

@@ -1,0 +1,149 @@
+"""Substitutes for commands that some servers lack: MEMORY USAGE, CLIENT LIST and HRANDFIELD."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from sturdis.access.redis import budget, ranges
+from sturdis.access.redis.client import AT_ONCE, Connection, Link, RefusedError, ask, info
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply, Reply, count, number, strings
+
+Key = str | bytes
+
+ELEMENTS = 20
+"""Number of elements sampled to estimate a key's size; enough for all fields of a job."""
+
+SMALL_HASH = 100
+"""The most fields that a hash may have for all its field names to be read at once."""
+
+KEY_BYTES, ELEMENT_BYTES = 64, 4
+"""Approximate overhead in bytes of a key and of an element."""
+
+
+def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[int]:
+    """Return the bytes of each key, estimated from its contents where MEMORY USAGE is refused.
+
+    Args:
+        link: The connection.
+        keys: The keys; one that does not exist has no bytes.
+        samples: Elements of a key that the server measures; 0: all.
+
+    Raises:
+        RefusedError: The user may not read a key, or the server serves nobody now.
+    """
+    usage = (("MEMORY", "USAGE", key, "SAMPLES", samples) for key in keys)
+    try:
+        return [count(size) for size in ask(link, usage)]
+    except RefusedError as error:
+        if not lacks_command(ErrorReply(str(error))):
+            raise
+    return estimated_sizes(link, keys)
+
+
+def lacks_command(reply: Reply) -> bool:
+    """Return whether a reply refuses the command itself, whatever its keys."""
+    return (
+        isinstance(reply, ErrorReply)
+        and reply.withheld
+        and "permissions to access" not in reply.text
+    )
+
+
+def estimated_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
+    """Return the bytes of each key by a sample of its elements; 0 if it cannot be read."""
+    kinds = dict(zip(keys, link.call_all([("TYPE", key) for key in keys]), strict=True))
+    existing = [key for key, kind in kinds.items() if kind in LENGTHS]
+    lengths = link.call_all([(LENGTHS[kinds[key]], key) for key in existing])
+    samples = _field_sizes(link, [key for key in existing if kinds[key] == b"hash"])
+    sizes = {}
+    for key, length in zip(existing, map(count, lengths), strict=True):
+        sample = samples.get(key) or _element_sizes(link, key, kinds[key])
+        mean = ELEMENT_BYTES + sum(sample) / len(sample) if sample else 1
+        sizes[key] = KEY_BYTES + len(key) + round(length * mean)
+    return [sizes.get(key, 0) for key in keys]
+
+
+LENGTHS: Mapping[Reply, str] = {
+    b"string": "STRLEN", b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD",
+    b"stream": "XLEN",
+}  # fmt: skip
+
+
+def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequence[bytes]]:
+    """Return up to `most` field names of each hash, and at least one if the hash exists.
+
+    Raises:
+        RefusedError: The user may not read a key, or the server has no room for the reply.
+    """
+    try:
+        return [*map(strings, ask(link, (("HRANDFIELD", key, most) for key in keys)))]
+    except RefusedError as error:
+        if not lacks_command(ErrorReply(str(error))):  # Redis 6.0 does not have it
+            raise
+    # HKEYS is preferred, because HSCAN also returns the values, which may be large.
+    lengths = ask(link, (("HLEN", key) for key in keys))
+    small = [key for key, size in zip(keys, lengths, strict=True) if count(size) <= SMALL_HASH]
+    listed: dict[Key, Sequence[bytes]] = {}
+    keys_at_once = max(1, budget.page(link, AT_ONCE, SMALL_HASH * budget.ENTRY_BYTES))
+    for start in range(0, len(small), keys_at_once):
+        batch = small[start : start + keys_at_once]
+        replies = ask(link, (("HKEYS", key) for key in batch))
+        listed.update(zip(batch, map(strings, replies), strict=True))
+    return [(listed[key] if key in listed else _scan_fields(link, key))[:most] for key in keys]
+
+
+def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:
+    """Return the field names in the first page of HSCAN that is not empty."""
+    cursor = b"0"
+    while True:
+        (page,) = ask(link, [("HSCAN", key, cursor, "COUNT", 1)])
+        cursor, entries = page if isinstance(page, tuple) else (b"0", ())
+        if entries or cursor == b"0":
+            return strings(entries)[::2]
+
+
+def _field_sizes(link: Connection, keys: Sequence[Key]) -> dict[Key, list[int]]:
+    """Return the bytes of some fields of each hash. Their values may be too large to read."""
+    try:
+        names = sample_fields(link, keys, ELEMENTS)
+    except RefusedError:
+        return {}
+    fields = [(key, name) for key, sample in zip(keys, names, strict=True) for name in sample]
+    lengths = link.call_all([("HSTRLEN", *field) for field in fields])
+    sizes = defaultdict(list)
+    for (key, name), length in zip(fields, lengths, strict=True):
+        sizes[key].append(ELEMENT_BYTES + len(name) + count(length))
+    return sizes
+
+
+def _element_sizes(link: Connection, key: Key, kind: Reply) -> list[int]:
+    elements: Sequence[Reply] = ()
+    with suppress(RefusedError):
+        if kind == b"list":
+            elements = ranges.first_page(link, ("LRANGE", key, 0, ELEMENTS - 1)).entries
+        elif kind == b"stream":
+            elements = ranges.first_page(
+                link, ("XREVRANGE", key, "+", "-", "COUNT", ELEMENTS)
+            ).entries
+        elif kind == b"set":
+            elements = strings(ask(link, [("SRANDMEMBER", key, ELEMENTS)])[0])
+        elif kind == b"zset":
+            elements = strings(ask(link, [("ZRANGE", key, 0, ELEMENTS - 1)])[0])
+    return [sum(map(len, _strings(element))) for element in elements]
+
+
+def _strings(reply: Reply) -> Iterator[bytes]:
+    if isinstance(reply, bytes):
+        yield reply
+    elif isinstance(reply, Sequence):
+        for item in reply:
+            yield from _strings(item)
+
+
+def other_connections(link: Link) -> int | None:
+    """Return how many connections INFO counts besides `link`; None: it does not say."""
+    fields = info(link, "clients")
+    if isinstance(fields, Unseen) or "connected_clients" not in fields:
+        return None
+    return max(0, number(fields, "connected_clients") - 1)

@@ -1,0 +1,78 @@
+"""Whether a server has the memory for the latency histograms of our commands.
+
+Since Redis 7, the first use of each command allocates a histogram, which stays and counts against
+maxmemory. So even a series of tiny reads can make a nearly full server evict jobs.
+"""
+
+from collections.abc import Mapping
+
+from sturdis.access.redis.room import has_expiring_keys
+from sturdis.errors import TargetError
+from sturdis.model.replies import counted_memory, number
+from sturdis.model.target import ALLOW_EVICTION_VARIABLE, EvictionRisk
+from sturdis.text.units import human_bytes
+
+HISTOGRAM_BYTES = 25 << 10
+
+USUAL_COMMANDS = (
+    "client|id", "client|list", "config|get", "dbsize", "eval", "exists", "get", "hget", "hgetall",
+    "hlen", "hmget", "hstrlen", "latency|latest", "lindex", "llen", "lrange", "memory|usage",
+    "mget", "pfcount", "pttl", "scan", "scard", "slowlog|get", "time", "type", "xinfo|stream",
+    "xlen", "xrange", "xread", "xrevrange", "zcard", "zcount", "zmscore", "zrange", "zrevrange",
+    "zscan",
+)  # fmt: skip
+"""What Sturdis sends to examine and export queues, as INFO latencystats names it."""
+
+FEW_HISTOGRAMS = 12
+"""With fewer missing, Sturdis has been here before, and has had no use for the others."""
+
+
+def may_not_fit(info: Mapping[str, str]) -> bool:
+    """Return whether the free memory is so low that new histograms could use it up."""
+    limit = number(info, "maxmemory")
+    free = limit - counted_memory(info)
+    is_refusing_already = not _can_evict(info) and free <= 0
+    return limit > 0 and free < HISTOGRAM_BYTES * len(USUAL_COMMANDS) and not is_refusing_already
+
+
+def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRisk:
+    """Return what the missing histograms would do to a server with a maxmemory."""
+    if not latencystats:  # the server has no latency tracking, or it is off
+        return EvictionRisk()
+    missing = sum(f"latency_percentiles_usec_{name}" not in latencystats for name in USUAL_COMMANDS)
+    needed = missing * HISTOGRAM_BYTES
+    free = max(0, number(info, "maxmemory") - counted_memory(info))
+    if needed <= free:
+        return EvictionRisk()
+
+    why = (
+        f"Redis has only {human_bytes(free)} of free memory, and allocates up to "
+        f"{human_bytes(needed)} of latency statistics for the commands that Sturdis sends"
+    )
+    enough_mb = ((counted_memory(info) + needed) >> 20) + 2
+    fix = f"raise maxmemory to at least {enough_mb}mb, or set latency-tracking to no"
+
+    # A server that is already evicting keys must still be diagnosed, watched and backed up.
+    refusal = None
+    if _can_evict(info) and not number(info, "evicted_keys"):
+        policy = info["maxmemory_policy"]
+        at_risk = "jobs" if policy.startswith("allkeys") else "the locks of running jobs"
+        refusal = TargetError(
+            "target.nearly_full",
+            f"Redis is nearly full, and this command could make it evict {at_risk}",
+            why=f"{why}. Its maxmemory-policy is {policy}",
+            do=f"{fix}. To accept the risk instead, set {ALLOW_EVICTION_VARIABLE}=1",
+        )
+    if missing < FEW_HISTOGRAMS and refusal is None:
+        return EvictionRisk()
+
+    effect = "evict keys, which may be jobs" if _can_evict(info) else "refuse writes"
+    warning = f"{why}.\nThat could make it {effect}.\nTo be safe, press Ctrl-C. Then {fix}."
+    return EvictionRisk(warning, refusal)
+
+
+def _can_evict(info: Mapping[str, str]) -> bool:
+    policy = info.get("maxmemory_policy", "")
+    if policy.startswith("volatile"):
+        return has_expiring_keys(info)
+    return policy.startswith("allkeys")

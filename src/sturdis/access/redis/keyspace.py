@@ -1,0 +1,35 @@
+"""Lists the databases of a server, and switches between them."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from sturdis.access.redis.client import Link, ask, info
+from sturdis.model.facts import Unseen
+
+
+def databases(link: Link) -> list[int | None]:
+    """Return the databases with keys. The connection's own comes first, as None.
+
+    If INFO is refused, it is the only one.
+    """
+    answer = info(link, "keyspace")
+    names = () if isinstance(answer, Unseen) else answer
+    numbers = (int(name.removeprefix("db")) for name in names if name.startswith("db"))
+    return [None, *(number for number in numbers if number != link.db)]
+
+
+@contextmanager
+def selected(link: Link, db: int | None) -> Iterator[None]:
+    """Select a database within the block; None keeps the connection's own.
+
+    Raises:
+        RefusedError: The user may not select it.
+    """
+    if db is None:
+        yield
+        return
+    ask(link, [("SELECT", db)])
+    try:
+        yield
+    finally:
+        link.call("SELECT", link.db)

@@ -1,0 +1,183 @@
+"""Connections to every master of a Redis Cluster; any other server is its own only master."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
+from typing import TypeVar
+
+from sturdis.access.redis.client import Link, RefusedError, ask_each, info
+from sturdis.access.redis.cluster import ClusterLink
+from sturdis.access.redis.dragonfly import emulates_cluster
+from sturdis.access.redis.keyspace import selected
+from sturdis.access.redis.topology import address_of, find_masters
+from sturdis.errors import AccessError, TargetError
+from sturdis.model import slots
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Command, Reply
+
+_T = TypeVar("_T")
+
+
+class Masters(AbstractContextManager["Masters"]):
+    """One connection to each master that holds keys of the server behind `link`.
+
+    Commands without a key (SCAN, INFO, CLIENT LIST, our scripts) are never redirected, so each
+    master must be asked itself. A master that fails is dropped, and named in `failures`. `link`
+    stays the caller's to close. With `one_node` the target is that node alone.
+
+    Raises:
+        TargetError: The server behind `link` does not answer.
+    """
+
+    def __init__(self, link: Link, *, one_node: bool = False) -> None:
+        self.entry = link
+        self.links: dict[str, Link] = {}
+        """The masters that answer, by HOST:PORT; a server outside a cluster has the empty name."""
+        self.failures: dict[str, str] = {}
+        """A message for each master that cannot be used, by HOST:PORT."""
+        self._slots: slots.SlotMap | None = None
+        self.unlisted = 0
+        """Number of `failures` that name no master: unserved slots, or a refused CLUSTER NODES."""
+        self.is_cluster = not one_node and _is_in_cluster(link)
+        if self.is_cluster:
+            self._connect()
+        else:
+            self.links[""] = link
+
+    def __exit__(self, *_error: object) -> None:
+        for link in self.links.values():
+            if link is not self.entry:
+                link.close()
+
+    @cached_property
+    def is_replica(self) -> bool:
+        """Whether the only server is a replica, so that its clients are not the queues' workers."""
+        fields = {} if self.is_cluster else info(self.entry, "replication")
+        return not isinstance(fields, Unseen) and fields.get("role") == "slave"
+
+    @property
+    def count(self) -> int:
+        """How many masters there are, with those that failed."""
+        return len(self.links) + len(self.failures) - self.unlisted
+
+    def name_of(self, queue: Queue) -> str:
+        """Return the name of the master that has a queue's keys."""
+        node = self._slots and self._slots.master_of(queue.key("meta"))
+        return node.address if node else next(iter(self.links), "")
+
+    def is_on(self, name: str, queue: Queue) -> bool:
+        """Return whether the master of this name has a queue's keys."""
+        return self.name_of(queue) == name
+
+    def failure_of(self, queue: Queue) -> str:
+        """Return why a queue was left out by `split`."""
+        return self.failures.get(self.name_of(queue)) or "; ".join(self.failures.values())
+
+    def link_of(self, queue: Queue) -> Link:
+        """Return the connection to the master that has a queue's keys.
+
+        Raises:
+            TargetError: `target.unreachable`: that master has failed.
+        """
+        name = self.name_of(queue)
+        if name not in self.links:
+            raise TargetError(
+                "target.unreachable",
+                f"{queue} is on a master of the cluster that cannot be used",
+                why=self.failure_of(queue),
+                do="run this where the addresses that CLUSTER NODES lists can be reached",
+            )
+        return self.links[name]
+
+    def split(self, queues: Iterable[Queue]) -> dict[str, list[Queue]]:
+        """Return queues by the name of their master, without those of masters that failed.
+
+        The keys of a name without a hash tag are on all masters.
+        """
+        by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
+        for queue in queues:
+            if not (self.is_cluster and self.failures) or slots.tag_of(queue.base):
+                by_master.get(self.name_of(queue), []).append(queue)
+        return by_master
+
+    def with_queues(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
+        """Yield name, connection and queues of each master that has some of these queues."""
+        for name, its_queues in self.split(queues).items():
+            if its_queues and name in self.links:
+                yield name, self.links[name], its_queues
+
+    def by_location(
+        self, values: Mapping[Queue, _T]
+    ) -> Iterator[tuple[Link, int | None, dict[Queue, _T]]]:
+        """Yield the queues that share a master and a database. Raises as `link_of` does."""
+        groups: dict[tuple[Link, int | None], dict[Queue, _T]] = {}
+        for queue, value in values.items():
+            groups.setdefault((self.link_of(queue), queue.db), {})[queue] = value
+        return ((link, db, group) for (link, db), group in groups.items())
+
+    def ask(self, commands: Mapping[Queue, Sequence[Command]]) -> dict[Queue, list[Reply]]:
+        """Return the replies for each queue, in one pipeline for each master and database.
+
+        Raises:
+            RefusedError: A command was refused.
+        """
+        replies: dict[Queue, list[Reply]] = {}
+        for link, db, group in self.by_location(commands):
+            with selected(link, db):
+                replies.update(zip(group, ask_each(link, group.values()), strict=True))
+        return replies
+
+    @contextmanager
+    def using(self, name: str) -> Iterator[Link]:
+        """Yield a master's connection; in a cluster, a failure ends the block and drops the master.
+
+        Raises:
+            TargetError: The only server, or the last master, does not answer.
+            RefusedError: It refuses a command.
+        """
+        link = self.links[name]
+        try:
+            yield link
+        except (AccessError, RefusedError, TargetError) as error:
+            if len(self.links) == 1:
+                if isinstance(error, RefusedError) and self.failures:  # the cause of CLUSTERDOWN
+                    raise RefusedError("; ".join((str(error), *self.failures.values()))) from error
+                raise
+            self.failures[name] = _describe(name, error)
+            del self.links[name]
+            if link is not self.entry:
+                link.close()
+
+    def _connect(self) -> None:
+        entry_address = self.entry.address
+        reached, unreached, self._slots = find_masters(entry_address)
+        for node in self._slots.masters if self._slots else ():
+            address = address_of(entry_address, node)
+            if why := unreached.pop(str(address.without_login()), ""):
+                self.failures[node.address] = f"master {node.address} cannot be reached ({why})"
+            elif address == entry_address or address not in reached:
+                self.links[node.address] = self.entry
+            else:
+                try:
+                    self.links[node.address] = ClusterLink(address)
+                except (AccessError, TargetError) as error:
+                    self.failures[node.address] = _describe(node.address, error)
+        self.unlisted = len(unreached)
+        self.failures |= {part: f"{part}: {why}" for part, why in unreached.items()}
+        if self._slots is None:
+            self.links[""] = self.entry
+
+
+def _is_in_cluster(link: Link) -> bool:
+    if isinstance(link, ClusterLink):
+        return True
+    fields = info(link, "cluster")
+    reports_cluster = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+    return reports_cluster and not emulates_cluster(link)
+
+
+def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:
+    if isinstance(error, RefusedError):
+        return f"master {name}: {error}"
+    return f"master {name} cannot be reached ({error.why})"

@@ -1,0 +1,127 @@
+"""Sends reads again in smaller parts if the server rejects their replies as too large.
+
+Measuring a reply first is not enough. A provider may refuse it, or the server may close the
+connection because of a `maxmemory-clients` or `client-output-buffer-limit` that it does not show.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Protocol, runtime_checkable
+
+from sturdis.errors import SturdisError, TargetError
+from sturdis.model import replies as infos
+from sturdis.model.replies import Command, ErrorReply, Reply, number, text
+
+NO_ROOM = ErrorReply("the server has too little free memory to send it, or limits reply sizes")
+"""Stands for a reply that is too large: the command was not sent, or the server rejected it."""
+
+_READS = frozenset((
+    "EVAL_RO", "EXISTS", "GET", "HEXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "HSCAN",
+    "HSTRLEN", "LINDEX", "LLEN", "LRANGE", "MGET", "PTTL", "SCARD", "SISMEMBER", "SSCAN", "TYPE",
+    "XLEN", "XRANGE", "XREAD", "XREVRANGE", "ZCARD", "ZCOUNT", "ZMSCORE", "ZRANGE", "ZRANGEBYSCORE",
+    "ZREVRANGE", "ZREVRANGEBYSCORE", "ZSCAN", "ZSCORE",
+))  # fmt: skip
+"""The commands that are safe to send twice."""
+
+_TOO_LARGE = re.compile(r"size (limit )?exceeded|exceeds? .*size|too (large|big)", re.IGNORECASE)
+"""How providers refuse a reply, such as Upstash with `max request size exceeded`."""
+
+_CLOSED_FOR_SIZE = ("evicted_clients", "client_output_buffer_limit_disconnections")
+"""Counters of INFO. Servers before Redis 7.2 lack one or both."""
+
+
+class Connection(Protocol):
+    """A `Link` or a `ReconnectingLink`."""
+
+    def call_all(self, commands: Sequence[Command]) -> Sequence[Reply]:
+        """Return the replies to several commands."""
+
+
+@runtime_checkable
+class _Reopenable(Connection, Protocol):
+    def reopen(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+class Sender:
+    """Sends commands on one connection, and splits those whose replies are too large.
+
+    Args:
+        link: The connection.
+        info: The fields of INFO from before the commands.
+        may_be_large: Whether the size of the replies would explain a closed connection.
+        only_reads: Whether the caller knows that the commands change nothing.
+    """
+
+    def __init__(
+        self, link: Connection, info: Mapping[str, str], *, may_be_large: bool, only_reads: bool
+    ) -> None:
+        self._link = link
+        self._info = info
+        self._may_be_large = may_be_large
+        self._only_reads = only_reads
+        self.was_too_large = False
+
+    def send(self, commands: Sequence[Command], *, is_last_try: bool = False) -> list[Reply]:
+        """Return the replies, with `NO_ROOM` for each that is too large by itself.
+
+        Raises:
+            TargetError: The connection broke for another reason.
+        """
+        try:
+            replies = self._link.call_all(commands)
+        except TargetError as error:
+            if error.code != "target.lost" or not self._can_repeat(commands):
+                raise
+            return self._send_again(commands, error, is_last_try=is_last_try)
+        results = [*replies]
+        for index, reply in enumerate(replies):
+            if _is_too_large(reply) and self._can_repeat([commands[index]]):
+                results[index] = NO_ROOM
+                self.was_too_large = True
+        return results
+
+    def _send_again(
+        self, commands: Sequence[Command], error: TargetError, *, is_last_try: bool
+    ) -> list[Reply]:
+        link, before = self._link, self._info
+        if not (isinstance(link, _Reopenable) and before.get("run_id")):
+            raise error
+        self._info = _info_after_reopening(link)
+        # After a restart or a failover, the caller must learn that the data may have changed.
+        is_same_process = self._info.get("run_id") == before["run_id"]
+        is_confirmed = any(
+            number(self._info, counter) > number(before, counter) for counter in _CLOSED_FOR_SIZE
+        )
+        if not is_same_process or not (is_confirmed or self._may_be_large):
+            link.close()
+            raise error
+
+        # Without confirmation, the network may be to blame. A second failure rules that out.
+        if not (is_confirmed or is_last_try):
+            return self.send(commands, is_last_try=True)
+        self.was_too_large = True
+        if len(commands) == 1:
+            return [NO_ROOM]
+        half = len(commands) // 2
+        return [*self.send(commands[:half]), *self.send(commands[half:])]
+
+    def _can_repeat(self, commands: Sequence[Command]) -> bool:
+        return self._only_reads or all(_name(command) in _READS for command in commands)
+
+
+def _info_after_reopening(link: _Reopenable) -> dict[str, str]:
+    """Connect again and return the fields of INFO; none if that fails."""
+    try:
+        return infos.parse(text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
+    except SturdisError:
+        return {}
+
+
+def _name(command: Command) -> str:
+    return text(command[0]) if isinstance(command[0], bytes) else str(command[0])
+
+
+def _is_too_large(reply: Reply) -> bool:
+    return isinstance(reply, ErrorReply) and _TOO_LARGE.search(reply.text) is not None

@@ -1,0 +1,69 @@
+"""Reads a stream or a list that is larger than a reply may be, in pages that fit.
+
+No command returns the size of one entry, so a script measures them. Without scripts, entries are
+read one by one, and only if the server has room for the largest that the key could hold.
+"""
+
+import pkgutil
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sturdis.access.redis import budget
+from sturdis.access.redis.bounded import LONGEST_REPLY
+from sturdis.access.redis.client import Connection, NoRoomError, ask
+from sturdis.access.redis.room import MAX_BYTES, MIN_BYTES
+from sturdis.model.replies import Command, ErrorReply, Reply
+
+SCRIPT = pkgutil.get_data("sturdis", "access/redis/ranges.lua") or b""
+
+PAGE_BYTES = 256 << 10
+"""What one run of the script reads, unless a single entry has more: other clients wait for it."""
+
+
+class Page(NamedTuple):
+    """The first entries of a range."""
+
+    entries: Sequence[Reply]
+    has_more: bool
+    """Whether the key may have entries after these."""
+
+
+def first_page(link: Connection, command: Command) -> Page:
+    """Return the start of the reply to LRANGE, or to XRANGE or XREVRANGE with a COUNT.
+
+    An event that is too large by itself has its values cut; see `Event.is_cut`.
+
+    Raises:
+        NoRoomError: The first entry is too large, or may be.
+        RefusedError: The user may not read the key.
+    """
+    name, key, first, last = command[:4]
+    wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
+    link_budget = budget.of(link)
+    while link_budget.script_commands:
+        room = budget.room(link)
+        # The script holds a second copy of what it returns.
+        entry_bytes = int(min(LONGEST_REPLY, room.item / 2, link_budget.largest_entry))
+        page_bytes = min(PAGE_BYTES, room.batch, entry_bytes)
+        arguments = (1, key, name, first, last, wanted, page_bytes, entry_bytes)
+        (page,) = budget.send(
+            link, [(link_budget.script_commands[0], SCRIPT, *arguments)], reads=True
+        )
+        if page is budget.NO_ROOM:
+            if entry_bytes <= MIN_BYTES:
+                raise NoRoomError(command)
+            link_budget.largest_entry = min(entry_bytes, MAX_BYTES) / 2
+            continue
+        match page:
+            case ((), 1):
+                raise NoRoomError(command)
+            case (tuple(entries), has_more):
+                return Page(entries, bool(has_more))
+            case ErrorReply(text=error) if "WRONGTYPE" in error:
+                return Page((), has_more=False)
+        link_budget.script_commands = link_budget.script_commands[1:]
+    single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
+    (reply,) = ask(link, [single])
+    if isinstance(reply, bytes):
+        reply = (reply,)
+    return Page(reply, bool(reply)) if isinstance(reply, tuple) else Page((), has_more=False)

@@ -1,0 +1,70 @@
+"""A connection that is kept open, reopened when it breaks, and shared between threads."""
+
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from sturdis.access.redis import budget
+from sturdis.errors import SturdisError
+from sturdis.model.address import Address
+from sturdis.model.replies import Command, Reply
+
+if TYPE_CHECKING:
+    from sturdis.access.redis.client import Link
+
+
+KEPT_REPLY_SECONDS = 1.0
+"""Longest wait for a reply: Prometheus allows 10 s for a scrape."""
+
+AT_ONCE = 1_000
+"""Most commands that are sent at once: other clients wait about 1 ms for them."""
+
+
+class ReconnectingLink:
+    """Connects at the first call, and reconnects if the connection broke since the last.
+
+    The commands are then sent again, so they must only read.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self._address = address
+        self._link: Link | None = None
+        self._lock = threading.Lock()
+
+    def call_all(self, commands: Sequence[Command]) -> list[Reply]:
+        """Return the replies to several commands.
+
+        Raises:
+            TargetError: The server cannot be reached, or does not answer.
+            AccessError: The server refuses the credentials.
+        """
+        replies: list[Reply] = []
+        for start in range(0, len(commands), AT_ONCE):
+            with self._lock:
+                replies += self._send(commands[start : start + AT_ONCE])
+        return replies
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        with self._lock:
+            self._drop()
+
+    def _send(self, commands: Sequence[Command]) -> Sequence[Reply]:
+        from sturdis.access.redis.client import Link
+
+        was_kept = self._link is not None
+        try:
+            if self._link is None:
+                self._link = Link(self._address, reply_seconds=KEPT_REPLY_SECONDS)
+            return self._link.call_all(commands)
+        except SturdisError as error:
+            self._drop()
+            if was_kept and error.code == "target.lost":
+                return self._send(commands)
+            raise
+
+    def _drop(self) -> None:
+        if self._link is not None:
+            self._link.close()
+        self._link = None
+        budget.forget(self)

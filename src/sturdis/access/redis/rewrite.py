@@ -1,0 +1,55 @@
+"""Starts a rewrite of the append-only file, and waits for it."""
+
+import threading
+from collections.abc import Callable, Iterator
+
+from sturdis.access.redis.client import Link
+from sturdis.model.replies import text
+
+POLL_SECONDS = 0.05
+
+Look = Callable[[], dict[str, str]]
+"""Returns the fields of `INFO persistence`."""
+
+
+def under_way(look: Look) -> Iterator[dict[str, str]]:
+    """Yield the fields of INFO until no rewrite is running or scheduled."""
+    pause = threading.Event()
+    while True:
+        info = look()
+        if "1" not in {info.get(f"aof_rewrite_{state}") for state in ("in_progress", "scheduled")}:
+            return
+        yield info
+        pause.wait(POLL_SECONDS)
+
+
+def anew(
+    link: Link, look: Look, tell: Callable[[dict[str, str]], None] = lambda _info: None
+) -> str:
+    """Rewrite the append-only file and wait; return why the server refuses, or an empty string.
+
+    A rewrite that is already running does not count, since it lacks what was written after it
+    started. Whether the rewrite succeeded is in INFO.
+
+    Args:
+        link: A connection to the server.
+        look: Returns the fields of INFO.
+        tell: Called with the fields of INFO while the rewrite runs.
+    """
+    while "already in progress" in (reply := text(link.call("BGREWRITEAOF"))):
+        _await_end(look, tell)
+    if not reply.startswith("Background"):
+        return reply
+    _await_end(look, tell)
+    return ""
+
+
+def _await_end(look: Look, tell: Callable[[dict[str, str]], None]) -> None:
+    for info in under_way(look):
+        tell(info)
+
+
+def failure(info: dict[str, str]) -> str:
+    """Return why the last rewrite failed, from the fields of INFO; empty: it did not."""
+    status = info.get("aof_last_bgrewrite_status")
+    return "" if status == "ok" else f"aof_last_bgrewrite_status is {status}"

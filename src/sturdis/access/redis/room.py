@@ -1,0 +1,130 @@
+"""Decides how many bytes a server may be asked for: docs/decisions/queues.md#reply-sizes.
+
+A reply counts against `maxmemory` until it is sent. One that is too large makes the server evict
+keys, or refuse the application's writes.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+from sturdis.model.replies import counted_memory, number, parts
+
+MIN_BYTES = 16 << 10
+"""The reply buffer that every connection gets anyway."""
+
+MAX_BYTES = 8 << 20
+"""Upstash refuses a reply of 10 MB."""
+
+BATCH_SHARE = 1 / 6
+"""The share of the free memory for several items at once."""
+
+ITEM_SHARE = 1 / 3
+"""The share for an item that cannot be read in parts.
+
+A second Sturdis process may ask for as much at the same time, and the allocator adds up to 25%.
+"""
+
+CLIENT_BATCH_SHARE = 1 / 4
+CLIENT_ITEM_SHARE = 3 / 4
+"""The same shares of a limit on client buffers. Exceeding that only closes our own connection."""
+
+FULL_BYTES = 256 << 10
+"""With less free memory, a server is full: a few new connections take as much."""
+
+LARGEST_ITEM = 32 << 20
+"""The size that is assumed for an event or a log line that cannot be measured."""
+
+
+Purpose = Literal["look", "save", "change"]
+"""Why jobs are read. Saving them prevents a loss, and changing them is how memory is freed."""
+
+
+class Room(NamedTuple):
+    """The limits for the replies of one server, in bytes."""
+
+    item: float
+    """For a job, an event or a log line that is read by itself."""
+    batch: int
+    """For several of them, in one command or one pipeline."""
+    used: float
+    """What the server holds, and so the most that a key can have; infinite if it does not say."""
+
+    @property
+    def fits_any_item(self) -> bool:
+        """Whether an item may be read without measuring it."""
+        return min(self.used, LARGEST_ITEM) <= self.item
+
+
+def room_of(
+    memory: Mapping[str, str], purpose: Purpose = "look", client_limit: float = math.inf
+) -> Room:
+    """Return the limits for replies.
+
+    Args:
+        memory: The fields of INFO; none if it is refused.
+        purpose: Why jobs are read.
+        client_limit: The size of a reply at which the server closes the connection.
+    """
+    limits = _room_in_memory(memory, purpose)
+    batch = max(MIN_BYTES, int(min(limits.batch, client_limit * CLIENT_BATCH_SHARE)))
+    item = max(batch, min(limits.item, client_limit * CLIENT_ITEM_SHARE))
+    return Room(item, batch, limits.used)
+
+
+def _room_in_memory(memory: Mapping[str, str], purpose: Purpose) -> Room:
+    used = number(memory, "used_memory") or math.inf
+    if not memory:
+        return Room(math.inf, FULL_BYTES, used)
+    if not (limit := number(memory, "maxmemory")):
+        return Room(math.inf, MAX_BYTES, used)
+    free = limit - counted_memory(memory)
+    batch = min(MAX_BYTES, int(free * BATCH_SHARE))
+    if _is_any_size_acceptable(memory, free, purpose):
+        return Room(math.inf, batch, used)
+    return Room(free * ITEM_SHARE, batch, used)
+
+
+def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: Purpose) -> bool:
+    """Return whether a job may be read although it is larger than the free memory."""
+    policy = memory.get("maxmemory_policy", "")
+    if policy == "noeviction":
+        # A full server already refuses writes, so leaving a job unread protects nothing.
+        # And removing a large job, which first saves it, is how memory is freed.
+        return free < FULL_BYTES or purpose == "change"
+    if policy.startswith("volatile"):
+        # Such a server evicts the locks of running jobs. It refuses writes once none is left.
+        return free < 0 and not has_expiring_keys(memory)
+    return False
+
+
+def has_expiring_keys(info: Mapping[str, str]) -> bool:
+    """Return whether any database has a key with a TTL."""
+    databases = (parts(text) for name, text in info.items() if name.startswith("db"))
+    return any(number(database, "expires") for database in databases)
+
+
+def client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
+    """Return the size of a reply at which the server closes a connection, given its settings."""
+    limits = []
+    all_clients = settings.get("maxmemory-clients", "")
+    if all_clients.isdecimal():
+        limits.append(int(all_clients))
+    elif all_clients.removesuffix("%").isdecimal():
+        limits.append(maxmemory * int(all_clients.removesuffix("%")) // 100)
+    match settings.get("client-output-buffer-limit", "").split():
+        case ["normal", hard_limit, *_others] if hard_limit.isdecimal():
+            limits.append(int(hard_limit))
+    return min((limit for limit in limits if limit), default=math.inf)  # 0 means no limit
+
+
+def batches(sizes: Sequence[float], limit: int) -> Iterator[slice]:
+    """Split items into runs of at most `limit` bytes. A larger item is a run by itself."""
+    start, total = 0, 0.0
+    for index, size in enumerate(sizes):
+        if index > start and total + size > limit:
+            yield slice(start, index)
+            start, total = index, 0.0
+        total += size
+    if sizes:
+        yield slice(start, len(sizes))

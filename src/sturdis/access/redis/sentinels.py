@@ -1,0 +1,182 @@
+"""Queries Redis Sentinel for masters, replicas and quorum."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from msgspec import structs
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.errors import SturdisError
+from sturdis.model import replies
+from sturdis.model.address import Address, Sentinels
+from sturdis.model.aof import election
+from sturdis.model.facts import ReplicaView, SentinelFacts, SentinelView, Unseen
+from sturdis.model.replies import Reply
+from sturdis.model.target import ResolvedTarget
+
+SENTINEL_SECONDS = 2.0
+"""Longest wait for a sentinel's reply."""
+
+
+class SentinelLinks:
+    """Connections to the sentinels of one deployment, which need not all answer."""
+
+    def __init__(self, master_name: str, sentinels: Sequence[Address]) -> None:
+        self._name = master_name
+        self._links = [ReconnectingLink(address) for address in sentinels]
+
+    def master(self) -> tuple[str, int] | None:
+        """Return host and port of the master that the sentinels name; None: none answers."""
+        views = (ask_master(partial(_ask, link), self._name) for link in self._links)
+        return place(choose_master(views))
+
+    def agree(self) -> bool:
+        """Return whether every sentinel reports a quorum for failover (CKQUORUM)."""
+        command = ("SENTINEL", "CKQUORUM", self._name)
+        return all(replies.text(_ask(link, *command)).startswith("OK") for link in self._links)
+
+    def close(self) -> None:
+        """Close the connections."""
+        for link in self._links:
+            link.close()
+
+
+def ask_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
+    """Return the fields of a master as one sentinel knows it; empty: it does not say.
+
+    Args:
+        call: Sends the words of a command to the sentinel.
+        master_name: The name under which the master is monitored.
+    """
+    master = fields(call("SENTINEL", "MASTER", master_name))
+    if "ip" not in master:
+        return {}
+    # Until a failover has ended, its leader lists the former master with the new epoch.
+    current = replies.texts(call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", master_name))
+    return master | dict(zip(("ip", "port"), current, strict=False))
+
+
+def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
+    """Return the view of the master with the highest epoch; empty if no sentinel knows one."""
+    known = [view for view in views if view]
+    ranked = [(replies.number(view, "config-epoch"), place(view)) for view in known]
+    named = election.named_master(ranked)
+    return next((view for view in known if place(view) == named), {})
+
+
+def place(master: Mapping[str, str]) -> tuple[str, int] | None:
+    """Return the host and port in a result of `ask_master`; None if that result is empty."""
+    return (master["ip"], replies.number(master, "port")) if master else None
+
+
+def named_in(views: Iterable[SentinelView]) -> str | None:
+    """Return the master that these sentinels name; None: none of them names one."""
+    return election.named_master([(view.epoch, view.master) for view in views if view.master])
+
+
+def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
+    """Return the master of the sentinel at an address, and all its sentinels.
+
+    Any other target is returned as it is, and so is a sentinel with no master, or several.
+
+    Raises:
+        TargetError: No Redis answers at the address.
+        AccessError: The server refuses the credentials.
+    """
+    if found.running and found.address.reaches(found.running.at.host, found.running.at.port):
+        return found, found.running.at.sentinels
+    with Link(client.admitted(found.address), life_seconds=client.LINK_SECONDS) as link:
+        if not is_sentinel(client.info(link)):
+            return found, None
+        masters = link.call("SENTINEL", "MASTERS")
+        if not isinstance(masters, tuple) or len(masters) != 1:
+            return found, None
+        (master,) = map(fields, masters)
+        master = ask_master(link.call, master["name"]) or master
+        peer_replies = link.call("SENTINEL", "SENTINELS", master["name"])
+    peers = map(_address, map(fields, replies.array(peer_replies)))
+    sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
+    master_address = _address(master)
+    address = replace(found.address, host=master_address.host, port=master_address.port)
+    commands = replace(found.commands, address=str(address))
+    return structs.replace(found, address=address, commands=commands), sentinels
+
+
+def is_sentinel(info: Mapping[str, str] | Unseen) -> bool:
+    """Return whether INFO is that of a sentinel."""
+    if isinstance(info, Unseen):
+        return False
+    return "sentinel" in (info.get("redis_mode"), info.get("server_mode"))  # Redis', Valkey's
+
+
+def observe(sentinels: Sentinels | None, master: Address) -> SentinelFacts | None:
+    """Ask all sentinels about their master; `master` has the login for them too."""
+    if sentinels is None:
+        return None
+    views: list[SentinelView] = []
+    replicas: tuple[ReplicaView, ...] = ()
+    for sentinel in sentinels.addresses:
+        address = replace(master, host=sentinel.host, port=sentinel.port, db=0)
+        view, its_replicas = ask(str(sentinel), address, sentinels.master_name)
+        views.append(view)
+        replicas = replicas or its_replicas
+    return SentinelFacts(sentinels.master_name, tuple(views), replicas)
+
+
+def ask(
+    name: str, address: Address, master_name: str
+) -> tuple[SentinelView, tuple[ReplicaView, ...]]:
+    """Return one sentinel's view of the master, and of the replicas.
+
+    Args:
+        name: The sentinel's name in messages.
+        address: Where it answers, with the login.
+        master_name: The name under which the master is monitored.
+    """
+    try:
+        with Link(client.admitted(address), reply_seconds=SENTINEL_SECONDS) as link:
+            named = ask_master(link.call, master_name)
+            agreement = replies.text(link.call("SENTINEL", "CKQUORUM", master_name))
+            entries = replies.array(link.call("SENTINEL", "REPLICAS", master_name))
+    except SturdisError as error:
+        return SentinelView(name, trouble=error.why), ()
+    master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
+    # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
+    replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
+    down_after = replies.number(named, "down-after-milliseconds")
+    epoch = replies.number(named, "config-epoch")
+    return SentinelView(name, "", master, agreement, down_after, epoch), replicas
+
+
+def _replica(listed: Reply) -> ReplicaView:
+    replica = fields(listed)
+    flags = replica.get("flags", "").split(",")
+    problems = {
+        "it is down": "s_down" in flags or "disconnected" in flags,
+        "it says that it is master": replica.get("role-reported") == "master",
+        "its link to the master is down": replica.get("master-link-status") != "ok",
+        "its replica-priority is 0": replica.get("slave-priority") == "0",
+    }
+    trouble = next((problem for problem, applies in problems.items() if applies), "")
+    return ReplicaView(str(_address(replica)), trouble)
+
+
+def _address(entry: Mapping[str, str]) -> Address:
+    return Address(entry.get("ip", ""), replies.number(entry, "port"))
+
+
+def _ask(link: ReconnectingLink, *command: str) -> Reply:
+    try:
+        (reply,) = link.call_all([command])
+    except SturdisError:
+        return None
+    return reply
+
+
+def fields(reply: Reply) -> dict[str, str]:
+    """Return the fields of a server or sentinel as a sentinel lists them; empty: an error."""
+    words = replies.texts(reply)
+    return dict(zip(words[::2], words[1::2], strict=False))

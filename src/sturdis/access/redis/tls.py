@@ -1,0 +1,158 @@
+"""TLS: checks the user's files, and explains why a connection failed."""
+
+import socket
+import ssl
+from contextlib import suppress
+
+from sturdis.access import certificates
+from sturdis.errors import TargetError, UsageError
+from sturdis.model.address import Address, Tls
+
+ASK_SECONDS = 2.0
+"""Longest wait when testing whether the server uses TLS."""
+
+
+def context(tls: Tls) -> ssl.SSLContext:
+    """Return the SSL context for these TLS options.
+
+    Raises:
+        UsageError: `usage.tls`: a file cannot be used.
+    """
+    try:
+        ssl_context = certificates.client_context(tls.ca)
+    except OSError as error:
+        raise _unusable("--tls-ca", tls.ca or "", error) from error
+    if tls.insecure:
+        ssl_context.check_hostname = False
+        ssl_context.verify_mode = ssl.CERT_NONE
+    if tls.cert is not None:
+        try:
+            ssl_context.load_cert_chain(tls.cert, tls.key, password=_no_pass_phrase)
+        except OSError as error:
+            raise _unusable("--tls-cert", tls.cert, error) from error
+    return ssl_context
+
+
+def wrap(plain: socket.socket, context: ssl.SSLContext, address: Address) -> ssl.SSLSocket:
+    """Return a connection with TLS on top of a connected socket.
+
+    Raises:
+        TargetError: `target.tls`.
+    """
+    name = address.tls.server_name if address.tls else None
+    try:
+        return context.wrap_socket(plain, server_hostname=name or address.host)
+    except OSError as error:
+        plain.close()
+        raise refusal(address, error) from error
+
+
+def _no_pass_phrase() -> bytes:
+    raise OSError("the key is protected by a pass phrase")
+
+
+def _unusable(option: str, path: str, error: OSError) -> UsageError:
+    if isinstance(error, ssl.SSLError):
+        why = f"not a PEM certificate with its key: {error.reason or error}"
+    else:
+        why = error.strerror or str(error)
+    return UsageError(
+        "usage.tls",
+        f"the file {path!r} of {option} cannot be used",
+        why=why,
+        do="--tls-ca CA.pem --tls-cert CERT.pem --tls-key KEY.pem, with a key without pass phrase",
+    )
+
+
+def refusal(address: Address, error: BaseException | None) -> TargetError:
+    """Return the error for a TLS connection that failed with the library's `error`."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return _distrusted(address, error)
+    if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
+        return refused_certificate(address, str(error.reason))
+    if _speaks_plain(address):
+        return _other_scheme(address, "does not use TLS", "redis://")
+    return TargetError(
+        "target.tls",
+        f"no TLS connection to {address}",
+        why=f"it does not answer as TLS: {getattr(error, 'reason', None) or error}",
+        do="check that this is the port for TLS",
+    )
+
+
+OTHER_NAME, SELF_SIGNED = (62, 64), (18, 19)
+"""OpenSSL's codes for a certificate without the host's name or IP, and for a self-signed chain."""
+
+
+def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:
+    do = "use the host's name in the certificate, and name its authority with --tls-ca FILE"
+    if error.verify_code in OTHER_NAME:
+        do = "add --tls-server-name NAME, with a name that the certificate has"
+    elif error.verify_code in SELF_SIGNED:
+        do = (
+            "name the certificate or its authority with --tls-ca FILE. If it keeps changing, as "
+            "on Heroku, --tls-insecure skips the verification"
+        )
+    return TargetError(
+        "target.tls",
+        f"the certificate of {address} is not trusted",
+        why=error.verify_message,
+        do=do,
+    )
+
+
+def refused_certificate(address: Address, why: str) -> TargetError:
+    """Return the error that the server disconnected when it checked the client's certificate."""
+    cert = address.tls.cert if address.tls else None
+    sent = f"the client sent {cert}" if cert else "the client sent none, and may need one"
+    return TargetError(
+        "target.tls",
+        f"{address} closed the connection when it checked the client's certificate",
+        why=f"{why}; {sent}",
+        do="--tls-cert FILE --tls-key FILE, signed by an authority that the server trusts",
+    )
+
+
+def expected(address: Address) -> TargetError | None:
+    """Return the error for a server that expects TLS and was addressed without, else None."""
+    if address.tls is not None or address.path or not _speaks_tls(address):
+        return None
+    return _other_scheme(address, "expects TLS", "rediss://")
+
+
+def _other_scheme(address: Address, what: str, scheme: str) -> TargetError:
+    return TargetError(
+        "target.tls",
+        f"{address} {what}",
+        why="the server's first reply shows it",
+        do=f"use {scheme} instead",
+    )
+
+
+def _speaks_tls(address: Address) -> bool:
+    """Return whether a TLS handshake is answered. Nothing is sent over the connection."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    try:
+        with (
+            _connected(address) as plain,
+            context.wrap_socket(plain, server_hostname=address.host),
+        ):
+            return True
+    except ssl.SSLError as error:
+        return "ALERT" in (error.reason or "")
+    except OSError:
+        return False
+
+
+def _speaks_plain(address: Address) -> bool:
+    """Return whether a PING without TLS is answered as by Redis. No password is sent."""
+    with suppress(OSError), _connected(address) as plain:
+        plain.sendall(b"PING\r\n")
+        return plain.recv(64)[:1] in (b"+", b"-")
+    return False
+
+
+def _connected(address: Address) -> socket.socket:
+    return socket.create_connection((address.host, address.port), ASK_SECONDS)

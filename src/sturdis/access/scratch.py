@@ -1,0 +1,143 @@
+"""Runs a temporary server on a data directory, reachable only through a Unix socket."""
+
+import contextlib
+import os
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from sturdis.access.local import process as local_process
+from sturdis.access.local.process import ServerProcess
+from sturdis.access.redis.client import Link
+from sturdis.errors import TargetError
+from sturdis.model.address import Address
+
+SOCKET = "s"
+
+LONGEST = 90
+"""Longest directory path, in bytes, that can hold the socket; its path is limited to about 100."""
+
+SHORT = "/tmp"  # noqa: S108  a private folder is created in it
+
+LOG = "log"
+INTERVAL = 0.01
+LONGEST_INTERVAL = 0.05
+"""Longest pause, in seconds, between two checks whether the server has loaded its data."""
+
+LOG_BYTES = 1 << 16
+
+
+USER = "scratch"
+NO_DEFAULT_USER = (
+    "--user", "default", "off", "resetkeys", "resetchannels", "-@all",
+    "--user", USER, "on", "nopass", "~*", "&*", "+@all",
+)  # fmt: skip
+"""Arguments that disable the default user, the strictest ACL that a real server can have.
+
+Files that load with these load with any: docs/decisions/persistence.md#transactions-at-a-restart.
+"""
+
+
+class EndedError(Exception):
+    """The server exited instead of serving. The message is the end of its log."""
+
+
+class Serving(NamedTuple):
+    """A server that has loaded its data."""
+
+    link: Link
+    address: Address
+    """The address of its Unix socket."""
+
+
+@contextlib.contextmanager
+def serving(
+    program: str,
+    folder: Path,
+    settings: Sequence[str],
+    meanwhile: Callable[[], None] = lambda: None,
+) -> Iterator[Serving]:
+    """Run a server that has loaded what is in the folder, and kill it when the block ends.
+
+    Args:
+        program: The server.
+        folder: Its data, and its log.
+        settings: Its further arguments.
+        meanwhile: Called while it loads; what that raises ends it.
+
+    Raises:
+        EndedError: It ended instead, or while it was asked.
+        OSError: The log or the socket cannot be made, or the program not started.
+    """
+    arguments = ("--dir", str(folder), "--port", "0", "--daemonize", "no")
+    with _socket(folder) as socket, (folder / LOG).open("wb") as file:
+        command = [program, *arguments, "--unixsocket", str(socket), *settings]
+        process = local_process.start(command, folder, file, ())
+        try:
+            meanwhile()
+            address = _address(socket, settings)
+            with _connected(process, folder, address) as link:
+                yield Serving(link, address)
+        except TargetError as error:  # It may load its data, and crash later.
+            raise EndedError(last_words(folder).strip() or error.why) from error
+        finally:
+            process.kill()
+            process.wait()
+
+
+@contextlib.contextmanager
+def _socket(folder: Path) -> Iterator[Path]:
+    """Yield a socket path: in `folder`, or in a private directory if that path is too long."""
+    short = folder if len(os.fsencode(folder)) <= LONGEST else None
+    directory = short or Path(tempfile.mkdtemp(prefix="sturdis-", dir=SHORT))
+    try:
+        yield directory / SOCKET
+    finally:
+        (directory / SOCKET).unlink(missing_ok=True)
+        if short is None:
+            directory.rmdir()
+
+
+def _address(socket: Path, settings: Sequence[str]) -> Address:
+    if ("--user", USER) in pairwise(settings):  # the socket's folder is private; any password fits
+        return Address("", path=str(socket), username=USER, password=USER)
+    return Address("", path=str(socket))
+
+
+@contextlib.contextmanager
+def _connected(process: ServerProcess, folder: Path, address: Address) -> Iterator[Link]:
+    pause, waiting = INTERVAL, threading.Event()
+    while True:
+        if (link := _link(address)) is not None:
+            reply = link.call("PING")
+            if reply == b"PONG":
+                break
+            link.close()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(0)
+            raise EndedError(last_words(folder).strip())
+        waiting.wait(pause)
+        pause = min(LONGEST_INTERVAL, pause * 1.5)
+    with link:
+        yield link
+
+
+def _link(address: Address) -> Link | None:
+    if not Path(address.path).exists():
+        return None
+    try:
+        return Link(address, reply_seconds=None)
+    except TargetError:
+        return None
+
+
+def last_words(folder: Path) -> str:
+    """Return the end of the log of the temporary server that ran in `folder`."""
+    log = folder / LOG
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - LOG_BYTES))
+        return file.read().decode(errors="replace")

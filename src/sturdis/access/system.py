@@ -1,0 +1,180 @@
+"""What differs between POSIX systems and Windows: docs/decisions/program.md#windows.
+
+Code that only reaches servers and writes files asks here. Code that runs servers, or changes their
+folders, uses POSIX directly, behind `require_posix`.
+"""
+
+import errno
+import io
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+from sturdis.errors import MachineError
+from sturdis.text.invocation import sturdis
+
+if TYPE_CHECKING:
+    import socket
+    import threading
+
+IS_POSIX = hasattr(os, "geteuid")
+
+NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
+"""Flag of `os.open` that refuses a link. On Windows, ordinary users cannot make links."""
+
+NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
+"""Flag of `os.open` that does not wait for the writer of a pipe."""
+
+STOP_SIGNALS: tuple[signal.Signals, ...] = tuple(
+    getattr(signal, name)
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")
+    if hasattr(signal, name)
+)
+"""The signals that ask a program to stop. SIGBREAK is Ctrl-Break on Windows."""
+
+LOOPBACK = "127.0.0.1"
+
+_WAIT_STEP = 0.2
+"""Seconds after which a wait on Windows notices Ctrl-C."""
+
+
+def require_posix(what: str) -> None:
+    """Refuse on Windows something that runs a server, or works on a server's files.
+
+    Raises:
+        MachineError: `machine.unsupported`.
+    """
+    if not IS_POSIX:
+        raise MachineError(
+            "machine.unsupported",
+            f"{what} needs Linux or macOS",
+            why="it relies on the processes, signals and file locks of POSIX, which Windows lacks",
+            do="install Sturdis in WSL (wsl --install), and run it there\n"
+            f"{sturdis()} render --as compose    prints a server for Docker Desktop",
+        )
+
+
+def user_id() -> int:
+    """Return the user's number, as in `st_uid`. Windows has none, and gives 0 for every file."""
+    return os.geteuid() if IS_POSIX else 0
+
+
+def lock(descriptor: int, *, shared: bool = False) -> None:
+    """Take a flock(2) without waiting.
+
+    Raises:
+        BlockingIOError: Another process holds it.
+        MachineError: `machine.unsupported`.
+    """
+    require_posix("work on a server's data folder")
+    import fcntl
+
+    fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def hold_interrupts(*, held: bool) -> None:
+    """Block or unblock SIGINT. On Windows this does nothing."""
+    if IS_POSIX:
+        signal.pthread_sigmask(signal.SIG_BLOCK if held else signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
+def wait(event: "threading.Event", seconds: float) -> bool:
+    """Wait like `Event.wait`, but let signal handlers run on Windows too."""
+    while not IS_POSIX and seconds > _WAIT_STEP and not event.wait(_WAIT_STEP):
+        seconds -= _WAIT_STEP
+    return event.wait(seconds)
+
+
+def repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Raise Ctrl-C again if it hit a finalizer, where Python discards exceptions.
+
+    This is a `sys.unraisablehook`.
+    """
+    if not issubclass(unraisable.exc_type, KeyboardInterrupt):
+        sys.__unraisablehook__(unraisable)
+        return
+    import threading
+
+    def interrupt() -> None:
+        if sys.platform == "win32":
+            signal.raise_signal(signal.SIGINT)
+            return
+        # A background job ignores SIGINT. Only a signal to the main thread ends its wait.
+        is_ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
+        number = signal.SIGTERM if is_ignored else signal.SIGINT
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+    timer = threading.Timer(0.05, interrupt)  # at once, it would hit this hook
+    timer.daemon = True
+    timer.start()
+
+
+def is_closed_pipe(error: OSError) -> bool:
+    """Return whether a write failed because nobody reads any more."""
+    return isinstance(error, BrokenPipeError) or (not IS_POSIX and error.errno == errno.EINVAL)
+
+
+def prepare_streams() -> None:
+    """On Windows, use UTF-8 in pipes instead of the code page, and let the console show colours."""
+    if IS_POSIX:
+        return
+    for stream in (sys.stdin, sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
+            # PowerShell may begin what it pipes with a byte order mark.
+            encoding = "utf-8-sig" if stream is sys.stdin else "utf-8"
+            stream.reconfigure(encoding=encoding, errors="surrogateescape")
+    if sys.platform == "win32":
+        import ctypes
+        import msvcrt
+
+        console, mode, escape_sequences = ctypes.windll.kernel32, ctypes.c_ulong(), 0x4
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            handle = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
+            if console.GetConsoleMode(handle, ctypes.byref(mode)):
+                console.SetConsoleMode(handle, mode.value | escape_sequences)
+
+
+def listen_at(path: str) -> "tuple[socket.socket, str]":
+    """Listen on a Unix socket; return it, and the path for `connect_to`.
+
+    Python for Windows has no Unix sockets. There it is a port on loopback, as with
+    `kubectl port-forward`, and the path is `127.0.0.1:PORT`.
+
+    Raises:
+        OSError: The system refused.
+    """
+    import socket
+
+    if not IS_POSIX:
+        listener = socket.create_server((LOOPBACK, 0))
+        return listener, f"{LOOPBACK}:{listener.getsockname()[1]}"
+    return socket.create_server(path, family=socket.AF_UNIX), path
+
+
+def port_of(path: str) -> int | None:
+    """Return the TCP port in a path that `listen_at` made on Windows; None for a real path."""
+    host, _colon, port = path.partition(":")
+    return int(port) if not IS_POSIX and host == LOOPBACK and port.isdecimal() else None
+
+
+def connect_to(path: str, timeout: float | None) -> "socket.socket":
+    """Connect to a Unix socket, or on Windows to the TCP port that replaces it.
+
+    Raises:
+        OSError: It cannot be reached.
+    """
+    import socket
+
+    if port := port_of(path):
+        return socket.create_connection((LOOPBACK, port), timeout)
+    if not IS_POSIX:
+        raise OSError(errno.EAFNOSUPPORT, "Python for Windows has no Unix sockets")
+    opened = socket.socket(socket.AF_UNIX)
+    opened.settimeout(timeout)
+    try:
+        opened.connect(path)
+    except OSError:
+        opened.close()
+        raise
+    return opened

@@ -1,5 +1,0 @@
-"""Backup of the replication stream: `writer` stores it, and `loss` finds the jobs that it lost."""
-
-from sturdis import former
-
-former.forward(__name__)

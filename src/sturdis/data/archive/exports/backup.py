@@ -1,0 +1,241 @@
+"""A store of exports as a `Backup`."""
+
+# ruff: noqa: ARG002  the protocol has arguments that only the stream needs
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from msgspec.structs import replace
+
+from sturdis.access.local import clock, signals
+from sturdis.access.reach.reached import Reached
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.exports import inventory, records, storage
+from sturdis.data.archive.exports.ledger.lag import REASONS
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.interface import (
+    QUIET,
+    Accepted,
+    Deletions,
+    Kind,
+    Loss,
+    Point,
+    Proven,
+    Pruned,
+    Purpose,
+    Ranges,
+    Status,
+)
+from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.data.archive.prune import DAY_MS, Expired
+from sturdis.data.archive.stores.store import Store
+from sturdis.model.bullmq.queues import queue_values
+from sturdis.model.target import TargetRequest
+from sturdis.text import units
+
+SHOWN_LAGS = 3
+
+
+@dataclass(frozen=True)
+class ExportsBackup:
+    """See `Backup`."""
+
+    store: Store
+    kind: ClassVar[Kind] = "exports"
+
+    def status(
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
+    ) -> Status:
+        """See `Backup.status`."""
+        status = inventory.status(self.store, server, is_routine=use == "routine")
+        advice, coverage = advice or status.advice or Advice(str(self.store)), status.coverage
+        export = status.newest and record_values(status.newest)
+        if export and status.newest:
+            measured_ms = coverage.stored_until_ms or status.reported_ms
+            promised_ms = status.newest.journal_ms or status.newest.window_ms
+            export["max_loss_ms"] = max(promised_ms, clock.now_ms() - measured_ms)
+        lags = [
+            {**queue_values(lag.queue), "since_ms": lag.since_ms, "cause": lag.cause}
+            for lag in coverage.lags
+        ]
+        values = {"export": export, "losses": status.held, "unstored": lags}
+        quiet = (self._loss(loss, advice) for loss in status.quiet)
+        return Status(
+            summary=[*_summary(status, advice, has_server=server is not None)],
+            proof=status.proof,
+            faults=status.faults,
+            losses=[self._loss(loss, advice) for loss in status.held],
+            notes=status.notes,
+            suspected=self._suspected(status.lacking, advice) if status.lacking else None,
+            quiet=[replace(loss, description=QUIET, is_quiet=True) for loss in quiet],
+            stored_until_ms=coverage.stored_until_ms or None,
+            advice=advice,
+            values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
+        )
+
+    def _loss(self, loss: records.Loss, advice: Advice) -> Loss:
+        return Loss(
+            time_ms=loss.noticed_ms or loss.export_ms,
+            point=shown_time(loss.export_ms),
+            kind=loss.kind,
+            queues=loss.queues,
+            jobs=loss.jobs,
+            is_certain=loss.is_major,
+            is_of_all_queues=loss.is_major and not loss.is_partly_accepted,
+            description=str(loss),
+            advice=inventory.advice(loss, self.store, advice.target, advice.options),
+        )
+
+    def _suspected(self, lacking: records.Loss, advice: Advice) -> Loss:
+        description = (
+            f"this server lacks {units.counted(lacking.jobs, 'job')} of the one that was backed up."
+            " Restore them only if that one is gone, or they run on both"
+        )
+        loss = self._loss(lacking, advice)
+        return replace(loss, kind="other server", is_certain=False, description=description)
+
+    def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
+        """See `Backup.points`."""
+        earlier = max(0, len(storage.listing(self.store).times) - last) if last else 0
+        return earlier, map(_point, inventory.list_exports(self.store, last))
+
+    def ranges(self) -> Ranges:
+        """See `Backup.ranges`."""
+        return Ranges(exports=storage.listing(self.store).times)
+
+    def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
+        """See `Backup.verify`. An export is a single object, so no progress is reported."""
+        return map(_point, inventory.list_exports(self.store, verify=True))
+
+    def deletions(self, since_ms: int, seconds: float) -> Deletions:
+        """See `Backup.deletions`. Exports do not see commands."""
+        return Deletions()
+
+    def prove(self, target: TargetRequest, program: str | None) -> Proven:
+        """Restore the newest export into a scratch server, and compare it with its own counts."""
+        from sturdis.data.archive.exports.prove import prove
+
+        server = at_address(target, reads_only=True)
+        newest, proof = inventory.status(self.store).newest, None
+        if newest is not None:
+            with signals.unwinding():
+                proof = prove(self.store, newest, program)
+        problems = inventory.status(self.store, server).problems
+        values = (msgspec.to_builtins(proof) or {}) | {"differences": problems}
+        description = "not proven" if problems or proof is None else describe_proof(proof)
+        return Proven(problems, description, values)
+
+    def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
+        """See `Backup.prune`."""
+        since_ms = clock.now_ms() - round(days * DAY_MS)
+        expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
+        reasons = (inventory.describe_loss(loss, self.store) for loss in open_losses)
+        return Pruned(expired, [f"an older export is kept, since {reason}" for reason in reasons])
+
+    def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
+        """See `Backup.accept`."""
+        losses, lines = inventory.accept(self.store, queues, point), []
+        for loss in losses:
+            names = units.listed([queue.short for queue in loss.queues], 3)
+            lines.append(f"accepted the loss of {names} after {shown_time(loss.export_ms)}")
+        nothing = "nothing to accept; a loss counts once the next export is stored"
+        return Accepted(lines or [nothing], {"accepted": msgspec.to_builtins(losses) or None})
+
+    def recording_damage(self) -> AbstractContextManager[None]:
+        """See `Backup.recording_damage`."""
+        return inventory.recording_damage(self.store)
+
+
+def _summary(status: inventory.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
+    if newest := status.newest:
+        when = f"{shown_time(newest.time_ms)}, {_age(newest.time_ms)} ago"
+        yield f"exported {when}: {content(newest)}"
+        yield from limits(newest, [*_can_lose(status)])
+    if not has_server:
+        yield f"server   not compared; name it: {advice.archive('status')}"
+
+
+def _can_lose(status: inventory.Status) -> Iterator[str]:
+    coverage = status.coverage
+    lags = sorted(coverage.lags, key=lambda lag: lag.since_ms)
+    for lag in lags[:SHOWN_LAGS]:
+        jobs = f"the jobs added to {lag.queue.short} in the last {_age(lag.since_ms)}"
+        yield f"can lose {jobs}: {REASONS[lag.cause]}"
+    if more := len(lags[SHOWN_LAGS:]):
+        yield f"can lose new jobs of {units.counted(more, 'more queue')}; --json lists all"
+    if not coverage.compared_ms:
+        yield "can lose unknown: the store was not compared with its server"
+    elif not lags:
+        yield f"can lose no job that was added before {shown_time(coverage.compared_ms)}"
+    yield f"archiver last stored something {_age(status.reported_ms)} ago"
+
+
+def _age(time_ms: int) -> str:
+    return units.lasting(math.ceil(max(1, clock.now_ms() - time_ms) / 1000))
+
+
+def _point(export: inventory.Stored) -> Point:
+    when, record = shown_time(export.time_ms), export.record
+    values: dict[str, object] = record_values(record) if record else {"time_ms": export.time_ms}
+    values |= {"size": export.size, "problems": export.problems, "unknown": export.unknown or None}
+    jobs = f", {content(record)}" if record else ""
+    return Point(
+        description=f"{when}  export, {units.human_bytes(export.size)}{jobs}",
+        values=values,
+        problems=export.problems,
+        is_damaged=bool(export.problems),
+        unknown=export.unknown and f"{when}  export, not read: {export.unknown}",
+    )
+
+
+def describe_proof(proof: Proof) -> str:
+    """Return the result of a test restore as a sentence."""
+    if proof.differences:
+        return f"the export of {proof.position} does not restore: {'; '.join(proof.differences)}"
+    return f"the export of {proof.position} restores all its {proof.jobs:,} jobs"
+
+
+def content(record: Record) -> str:
+    """Describe an export's size, such as "120 jobs in 3 queues"."""
+    masters = f" on {record.masters} masters" if record.masters > 1 else ""
+    return f"{record.jobs:,} jobs in {units.counted(len(record.queues), 'queue')}{masters}"
+
+
+def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[str]:
+    """Yield labelled lines on what the backup covers, and what it can lose unless `measured`."""
+    every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
+    if record.is_journaled:
+        window = units.lasting(record.journal_ms / 1000)
+        yield "covers   the queues' jobs, schedulers and settings; no other keys"
+        yield f"follows  the queues' events, with an export every {every}"
+    else:
+        yield f"covers   the queues' jobs, schedulers and settings, every {every}; no other keys"
+    yield from measured or [
+        f"can lose the jobs added in the last {window}; jobs that ran in that time may run again"
+    ]
+    if record.full_every_ms:
+        full = units.lasting(record.full_every_ms / 1000)
+        yield f"can lack changes without an event, such as updateData, of the last {full}"
+
+
+def record_values(record: Record) -> dict[str, object]:
+    """Return the JSON fields of an export."""
+    return {
+        "time_ms": record.time_ms,
+        "took_ms": record.took_ms,
+        "max_loss_ms": record.journal_ms or record.window_ms,
+        "journal": record.is_journaled,
+        "full_export_ms": record.full_ms or record.time_ms,
+        "commands": record.commands or None,
+        "masters": record.masters,
+        "jobs": record.jobs,
+        "queues": [
+            {"prefix": state.prefix, "queue": state.queue, "db": state.db, "counts": state.counts}
+            for state in record.queues
+        ],
+    }

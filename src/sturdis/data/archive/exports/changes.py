@@ -1,0 +1,330 @@
+"""Writes a complete export from the previous one and from what has changed on the server since.
+
+The server says which jobs there are and in which states, as for any export. Only the content of a
+job is taken from the previous file, and only if the job has neither an event nor a new place:
+docs/decisions/archive.md#exports-that-read-only-changes.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import events, lists
+from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq.export_format import (
+    SCORED,
+    BadLineError,
+    JobLine,
+    KeyLine,
+    QueuePart,
+    SchedulerLine,
+)
+from sturdis.access.bullmq.reader import BATCH, DEDUPLICATION, MORE, READ_BYTES, ReadJob
+from sturdis.access.bullmq.schedulers import due_times
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.local import clock
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import ask
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import earlier
+from sturdis.data.archive.exports.earlier import EarlierExport
+from sturdis.data.archive.exports.live import Pulse
+from sturdis.data.archive.exports.records import QueueState
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.queues import export_index, export_run
+from sturdis.queues.export_index import Index, Ranked
+from sturdis.queues.export_jobs import LISTS, JobExporter, Tally
+
+KEYS_A_STEP = 5_000
+"""Keys that one SCAN examines. Other clients wait about as long as for a batch of jobs."""
+
+
+class Sighting(Struct, frozen=True):
+    """A queue's state and change indicators, as read during one export."""
+
+    state: QueueState
+    pulse: Pulse
+    major: int
+    """The queue's BullMQ major version, as written to the export file."""
+
+
+class Baseline:
+    """The last export of this process, from which the next one copies unchanged jobs.
+
+    Args:
+        full_every_ms: The interval between full exports; 0 makes every export a full one.
+    """
+
+    def __init__(self, full_every_ms: int) -> None:
+        self.full_every_ms = full_every_ms
+        self.file: BinaryIO | None = None
+        """The export file, open but unlinked; None if the next export must be a full one."""
+        self.queues: Mapping[Queue, Sighting] = {}
+        self.published: Mapping[Queue, Collection[bytes]] = {}
+        """The jobs that Bull has published events of since, for each queue that was followed."""
+        self._run_ids: Sequence[str] = ()
+        self._full_ms, self._full_at = 0, 0.0
+
+    def begin(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
+        """Start an export. Return the last full export's start time; None if this one is full."""
+        is_due = 1000 * (time.monotonic() - self._full_at) >= self.full_every_ms
+        if self.file is not None and not is_due and run_ids == self._run_ids:
+            return self._full_ms
+        self.close()
+        self._run_ids, self._full_ms, self._full_at = run_ids, time_ms, time.monotonic()
+        return None
+
+    def keep(self, path: Path, found: Mapping[Queue, Sighting]) -> None:
+        """Make an export file the baseline. The file is held open, so the caller may delete it."""
+        self.close()
+        if self.full_every_ms:
+            self.file, self.queues = path.open("rb"), found
+
+    def close(self) -> None:
+        """Drop the file, so that the next export reads every job."""
+        if self.file is not None:
+            self.file.close()
+        self.file, self.queues = None, {}
+
+
+class Changes(Struct, frozen=True):
+    """The queues now and at the previous export, keyed by their names on the server."""
+
+    now: Mapping[Queue, Sighting]
+    before: Mapping[Queue, Sighting]
+    idle: Collection[Queue]
+    """The queues that have not changed, and are copied without reading their jobs."""
+    published: Mapping[Queue, Collection[bytes]] = {}
+    """As in `Baseline`."""
+
+
+def write(
+    masters: Masters,
+    changes: Changes,
+    previous: BinaryIO,
+    file: ExportFile,
+    checkpoint: Callable[[], None],
+) -> tuple[Tally, set[Queue]]:
+    """Write all queues. Return the counts written, and the queues copied without a read.
+
+    Raises:
+        OutputError: `output.file`.
+        RefusedError: The user may not read a queue.
+    """
+    tally, copied = Tally(), set[Queue]()
+    states = {
+        queue: sighting.state
+        for queue, sighting in changes.before.items()
+        if queue in changes.now and sighting.pulse.is_continued_by(changes.now[queue].pulse)
+    }
+    majors = {queue: sighting.major for queue, sighting in changes.now.items()}
+    with spill(earlier.SCHEMA) as earlier_database:
+        try:
+            previous_export = EarlierExport(earlier_database, previous, states)
+        except BadLineError:  # a key that only looks like a job; copying would drop its line
+            previous_export, states = EarlierExport(earlier_database, previous, {}), {}
+        for link, db, local_majors in masters.by_location(majors):
+            with keyspace.selected(link, db), spill(export_index.SCHEMA) as database:
+                index = Index(database, local_majors)
+                exporter = _ChangeExporter(
+                    link, local_majors, index, file, tally, progress=checkpoint
+                )
+                copied |= exporter.run(
+                    changes, previous_export, states.keys() & local_majors.keys()
+                )
+    return tally, copied
+
+
+class _ChangeExporter(JobExporter):
+    """Takes the jobs that have not changed from the previous export."""
+
+    _earlier: EarlierExport
+    _known: set[Queue]
+    """The queues that can be copied from the previous export."""
+    _idle: set[Queue]
+    _db: int
+
+    def run(self, changes: Changes, old: EarlierExport, known: set[Queue]) -> set[Queue]:
+        """Write the queues, and return the idle ones, which were copied without a read."""
+        self._earlier, self._known = old, known
+        self._idle = {queue for queue in known if queue in changes.idle}
+        self._db = changes.now[next(iter(self.majors))].state.db
+        for queue in self._idle:
+            self._record_idle(queue)
+        if changed := [queue for queue in self.majors if queue not in self._idle]:
+            self.scan(changed, KEYS_A_STEP)
+        # All of this comes first, since a parent is read again if a child in any queue has changed.
+        for queue in known - self._idle:
+            self._compare(queue, changes)
+        export_run.write_jobs(self)
+        for queue in self.majors:
+            if queue in self._idle:
+                self._copy_references(queue)
+            else:
+                export_run.write_references(self, queue, self._copy_unchanged)
+        return self._idle
+
+    def _record_idle(self, queue: Queue) -> None:
+        self._earlier.see_all(queue)
+        for rank, (job, state) in enumerate(self._earlier.jobs(queue)):
+            if state in LISTS:
+                self.index.rank(queue, state, [(job, rank)])
+            else:
+                self.index.add(queue, [job])
+        self.index.add_names(queue, Role.DEDUPLICATION.value, self._deduplication_keys(queue))
+
+    def _deduplication_keys(self, queue: Queue) -> dict[bytes, int]:
+        keys = self._earlier.offsets(queue, "key")
+        return {suffix: offset for suffix, offset in keys.items() if suffix.startswith(b"de:")}
+
+    def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
+        """Record the jobs whose hashes exist. A state's list alone may name a deleted job."""
+        super().record_jobs(queue, ids)
+        if queue in self._known:
+            self._earlier.see_keys(queue, ids)
+
+    def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
+        """Classify ambiguous keys from the previous export, and ask the server about the rest."""
+        if queue not in self._known:
+            super().record_ambiguous(queue, suffixes)
+            return
+        unexplained = []
+        for suffix in suffixes:
+            if self._earlier.has_job(queue, suffix):
+                self.record_jobs(queue, [suffix])
+            elif self._earlier.offset(queue, "key", suffix) is not None:
+                self.index.add_names(queue, Role.DEDUPLICATION.value, [suffix])
+            elif not self._earlier.has_part(queue, suffix):
+                unexplained.append(suffix)
+        # A job's first log line or first child creates a key but no event.
+        parts = filter(None, map(layout.as_job_key, unexplained))
+        self._mark_changed(queue, [part.owner for part in parts])
+        super().record_ambiguous(queue, unexplained)
+
+    def _mark_changed(self, queue: Queue, ids: Collection[bytes]) -> None:
+        self._earlier.mark_changed(self._db, [queue.key(job) for job in ids])
+
+    def _compare(self, queue: Queue, changes: Changes) -> None:
+        """Mark the jobs of a queue that have a new event, or a new state or score."""
+
+        def record(state: str, ranked: Ranked) -> None:
+            pairs = [*ranked]
+            self.index.rank(queue, state, pairs)
+            self._earlier.see(queue, state, [(job, None) for job, _rank in pairs])
+
+        before, now = changes.before[queue].state, changes.now[queue].state
+        self._mark_changed(queue, changes.published.get(queue, ()))
+        last = now.before.last_event
+        has_all_events = queue in changes.published or self._read_events(queue, before, last)
+        if not (self.walk_lists(queue, record) and has_all_events):
+            self._earlier.mark_all_changed(queue)
+            return
+        for state in (name for name in SCORED if now.counts.get(name)):
+            for page in lists.places(self.link, queue, state, lists.PAGE):
+                self._earlier.see(queue, state, [(job, float(page[job])) for job in page])
+        self._compare_deduplication(queue)
+
+    def _read_events(self, queue: Queue, before: QueueState, last: str) -> bool:
+        """Mark jobs with new events as changed. Return False if any events were trimmed."""
+        ends = (before.before.last_event, before.progress.last_event)
+        if not events.holds(self.link, queue, *ends):
+            return False
+        for event in events.read(self.link, queue, before.before.last_event, last):
+            if event.job is not None:
+                self._mark_changed(queue, [event.job])
+        return events.holds(self.link, queue, *ends)  # it may have been trimmed meanwhile
+
+    def _compare_deduplication(self, queue: Queue) -> None:
+        """Mark the jobs that have lost their deduplication key, which leaves no event."""
+        keys = [*self._deduplication_keys(queue).items()]
+        for start in range(0, len(keys), lists.PAGE):
+            page = keys[start : start + lists.PAGE]
+            (reply,) = ask(self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))])
+            owners = reply if isinstance(reply, tuple) else (None,) * len(page)
+            for (_suffix, offset), owner in zip(page, owners, strict=True):
+                if owner != (job := to_bytes(self._earlier.line(offset, KeyLine).values[0])):
+                    self._mark_changed(queue, [job])
+
+    def rank_lists(self, queue: Queue) -> None:
+        """Walk only the lists that `run` has not ranked yet."""
+        if queue not in self._known:
+            super().rank_lists(queue)
+
+    def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+        """Yield the jobs in the order of `ids`, and read only those that may have changed."""
+        is_known = queue in self._known
+        offsets = [self._earlier.unchanged_at(queue, job) if is_known else None for job in ids]
+        changed_ids = [job for job, offset in zip(ids, offsets, strict=True) if offset is None]
+        fresh_jobs = chain.from_iterable(self._read_again(queue, changed_ids))
+        upcoming = next(fresh_jobs, None)
+        batch: list[ReadJob] = []
+        size = 0
+        for job, offset in zip(ids, offsets, strict=True):
+            if offset is not None:
+                batch.append(_as_read(self._earlier.line(offset, JobLine)))
+            elif upcoming is not None and upcoming.id == job:
+                batch.append(upcoming)
+                upcoming = next(fresh_jobs, None)
+            else:  # the job was deleted meanwhile
+                continue
+            size += sum(map(len, batch[-1].fields.values()))
+            if size >= READ_BYTES or len(batch) >= BATCH:
+                yield batch
+                batch, size = [], 0
+        if batch:
+            yield batch
+
+    def _read_again(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+        if ids:  # e.g. a flow's child that was added during the export
+            self._idle.discard(queue)
+        self._mark_changed(queue, ids)
+        for jobs in super().read_jobs(queue, ids):
+            parents = (job.fields.get("parentKey") for job in jobs)
+            self._earlier.mark_changed(self._db, map(to_bytes, filter(None, parents)))
+            yield jobs
+
+    def _copy_references(self, queue: Queue) -> None:
+        for kind in ("scheduler", "key", "queue"):
+            for offset in self._earlier.offsets(queue, kind).values():
+                self._copy(self._earlier.line(offset, QueuePart))
+
+    def _copy(self, line: QueuePart) -> None:
+        self.file.write([replace(line, file=self.file.name)])
+        self.tally.schedulers += isinstance(line, SchedulerLine)
+
+    def _copy_unchanged(self, queue: Queue, role: Role, names: Sequence[bytes]) -> Sequence[bytes]:
+        """Copy the schedulers or deduplication keys of unchanged jobs, and return the others."""
+        if queue not in self._known:
+            return names
+        is_scheduler = role is Role.SCHEDULER
+        due = due_times(self.link, queue, names) if is_scheduler else {}
+        uncopied = []
+        for name in names:
+            offset = self._earlier.offset(queue, "scheduler" if is_scheduler else "key", name)
+            line = None if offset is None else self._earlier.line(offset, QueuePart)
+            jobs: list[bytes] = []
+            if isinstance(line, SchedulerLine) and line.next == str(due.get(name)):
+                jobs = [*layout.next_job_ids(name, due[name])]
+            elif isinstance(line, KeyLine) and not (
+                line.expires and line.expires <= clock.now_ms()
+            ):
+                jobs = [to_bytes(line.values[0])]
+            if line and any(self._earlier.unchanged_at(queue, job) is not None for job in jobs):
+                self._copy(line)
+            else:
+                uncopied.append(name)
+        return uncopied
+
+
+def _as_read(line: JobLine) -> ReadJob:
+    parts = {name: values for name in (*MORE, DEDUPLICATION) if (values := getattr(line, name))}
+    state, score = ("", "") if line.state in LISTS else (line.state, line.place)
+    return ReadJob(to_bytes(line.id), dict(line.fields), parts, state, score)

@@ -1,0 +1,94 @@
+"""Compares a store of exports with the live server, for `archive status`."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import discovery, scripts
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live, losses, retention
+from sturdis.data.archive.exports.ledger import accidents, lag
+from sturdis.data.archive.exports.ledger.filing import Findings
+from sturdis.data.archive.exports.ledger.lag import Coverage
+from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
+from sturdis.data.archive.faults import Fault
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError
+from sturdis.model.bullmq.queues import Queue, unfinished
+
+
+class Comparison(Struct):
+    """What the server shows about a backup."""
+
+    losses: Sequence[Loss]
+    """The recorded and the newer ones, unless they were accepted."""
+    faults: list[Fault] = []
+    notes: list[str] = []
+    missed: Sequence[MissedEvents] = ()
+    coverage: Coverage = Coverage()
+    lacking: Loss | None = None
+    """Backed-up jobs missing from a different server, which may be a replacement."""
+
+
+def compare(
+    store: Store, listing: Listing, newest: Record, server: Reached, *, is_routine: bool
+) -> Comparison:
+    """Compare the newest export and its journal with a server; see `inventory.status`."""
+    compared = Comparison(retention.recorded(newest, listing))
+    with (
+        server.link() as link,
+        scripts.allowed(link, f"{server.name} refuses to show its queues"),
+        Masters(link) as masters,
+    ):
+        paired = live.pair_with(masters, server.sentinels, newest)
+        if not paired.pairing.is_source:
+            message = f"the exports are of {newest.sources[0]}, not of this server"
+            compared.faults.append(Fault("other_server", message))
+            absent = () if is_routine else _since(store, newest, paired, []).losses
+            open_losses = (loss for loss in absent if not (loss.is_made_up or loss.is_finished))
+            compared.lacking = next(open_losses, None)
+            return compared
+        if (db := newest.server.db) not in (None, server.address.named_db):
+            message = f"the exports cover only database {db} of this server"
+            if server.address.named_db is None:
+                compared.notes.append(message)
+            else:
+                compared.faults.append(Fault("other_server", message))
+        live.require_complete([*masters.failures.values()])
+        recent = Findings() if is_routine else _since(store, newest, paired, compared.faults)
+        checked = losses.with_returns(store, listing, newest, paired)
+        settled = replace(newest, losses=recent.settle(checked, checked))
+        compared.losses = retention.recorded(settled, listing, recent.losses)
+        compared.missed = recent.missed
+        if recent.coverage.compared_ms:
+            compared.coverage = _with_new_queues(recent.coverage, newest, masters)
+    return compared
+
+
+def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault]) -> Findings:
+    """Return the losses since the newest export. Damage in the store is added to `faults`."""
+    try:
+        with temporary_folder("status") as folder:
+            return accidents.until_now(store, newest, server, into=FolderStore(str(folder)))
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        faults.append(Fault("damaged", f"whether jobs are lost is unknown, since {error.what}"))
+        return Findings()
+
+
+def _with_new_queues(coverage: Coverage, newest: Record, masters: Masters) -> Coverage:
+    """Add the queues with jobs that the store does not know."""
+    new = []
+    for snapshot in discovery.find(masters)[0]:
+        queue = snapshot.queue
+        db = masters.entry.db if queue.db is None else queue.db
+        is_stored = Queue(queue.prefix, queue.name, db or None) in coverage.queues
+        if not is_stored and newest.server.db in (None, db) and unfinished(snapshot.counts):
+            new.append(snapshot)
+    lags = [lag.of_new_queue(state, newest) for state in live.states_of(masters, new).values()]
+    return replace(coverage, lags=[*coverage.lags, *lags])

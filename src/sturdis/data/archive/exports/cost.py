@@ -1,0 +1,89 @@
+"""Estimates the commands and requests that exports and their journal send."""
+
+from sturdis.access.bullmq.waiting import BLOCK_MS
+from sturdis.data.archive.cost import Cost, Estimate
+from sturdis.data.archive.exports.journal.census import COUNT_SECONDS
+from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Pace
+from sturdis.data.archive.exports.journal.segments import HEARTBEAT_SECONDS
+from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS
+from sturdis.data.archive.exports.records import QueueState, Record
+
+DAY_MS = 86_400_000
+
+OF_EACH_MASTER = 14
+"""Commands per master and export: connect, check the server, scan for new queues."""
+
+OF_IDLE_QUEUE, OF_BUSY_QUEUE = 7, 75
+"""Commands per export for an unchanged queue, and for a changed one without its jobs."""
+
+OF_CHANGED_JOB = 3
+
+OF_NEW_JOB = 2
+"""Commands that the journal sends per new job, unless the job finishes before it is read."""
+
+OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
+"""Commands per read of the event streams, per poll of a busy master, and per queue count."""
+
+OF_READ_QUEUE, OF_LOOKED_QUEUE = 3, 2
+"""Commands per read for each busy queue, and per poll for each queue of a busy master."""
+
+OF_EXPORT, UPLOADS_OF_EXPORT = 14, 2
+"""Requests to the store for each export, without those for the journal."""
+
+OF_SEGMENT = 3
+"""A segment is uploaded, read for the next export, and removed."""
+
+
+def estimate(full: Record) -> Estimate:
+    """Estimate the commands and requests per day from the record of a full export."""
+    exports, pace = DAY_MS / max(1, full.next_ms - full.time_ms), _pace(full)
+    idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
+    busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
+    of_segment = OF_SEGMENT + bool(_of_bull(full))  # Bull's are read once more
+    requests = (OF_EXPORT * exports + of_segment * segments for segments in (idle, busy))
+    uploads = (UPLOADS_OF_EXPORT * exports + segments for segments in (idle, busy))
+    return Estimate(of_a_day(full), Cost.of(*requests), Cost.of(*uploads))
+
+
+def of_a_day(full: Record) -> Cost:
+    """Estimate the commands per day from the record of a full export."""
+    exports = DAY_MS / max(1, full.next_ms - full.time_ms)
+    full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
+    eventless = [] if full.is_journaled else _of_bull(full)  # always read
+    fixed = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(eventless)
+    fixed += OF_CHANGED_JOB * sum(state.jobs for state in eventless)
+
+    journal = _of_journal(full)
+
+    def total(of_queue: int, of_jobs: float, of_journal: int) -> float:
+        incremental = fixed + of_queue * (len(full.queues) - len(eventless)) + of_jobs
+        per_export = min(full.commands, incremental)
+        return full_exports * full.commands + (exports - full_exports) * per_export + of_journal
+
+    # Keys and ids are listed some thousands at a time.
+    return Cost.of(
+        total(OF_IDLE_QUEUE, full.jobs / 10_000, journal.idle),
+        total(OF_BUSY_QUEUE, full.jobs / 1_000, journal.busy),
+    )
+
+
+def _of_bull(record: Record) -> list[QueueState]:
+    return [state for state in record.queues if not state.progress.last_event]
+
+
+def _pace(record: Record) -> Pace:
+    return BILLED if record.journal_ms > USUAL.window_ms else USUAL
+
+
+def _of_journal(record: Record) -> Cost:
+    if not record.is_journaled:
+        return Cost(0, 0)
+    pace, day = _pace(record), DAY_MS / 1000
+    polls = record.masters * day / pace.look_seconds
+    counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
+    of_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)
+    of_looks = OF_LOOK * polls + OF_LOOKED_QUEUE * len(record.queues) * day / pace.look_seconds
+    busy = of_read * day / pace.read_seconds + of_looks + OF_COUNT * counts
+    # Each poll checks a subscription too, and whether the server has room for its messages.
+    idle = polls * (3 if _of_bull(record) else 1) + record.masters * DAY_MS / BLOCK_MS
+    return Cost(round(idle), round(busy))

@@ -1,0 +1,182 @@
+"""An SQLite index of the previous export, which tracks the jobs that have changed since."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping
+from typing import BinaryIO, TypeVar
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import (
+    ORPHANED,
+    SCORED,
+    JobLine,
+    KeyLine,
+    QueuePart,
+    SchedulerLine,
+)
+from sturdis.access.bullmq.reader import MORE
+from sturdis.data.archive.exports.records import QueueState
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+
+SCHEMA = """
+CREATE TABLE jobs (
+    db, key, queue, id, at, state, score, is_in_place, has_changed, has_key, rank,
+    PRIMARY KEY (db, key)
+) WITHOUT ROWID;
+CREATE TABLE children (db, parent, child, is_awaited, PRIMARY KEY (db, parent, child))
+WITHOUT ROWID;
+CREATE TABLE parts (db, key, PRIMARY KEY (db, key)) WITHOUT ROWID;
+CREATE TABLE others (queue, kind, name, at, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
+CREATE INDEX jobs_of_queue ON jobs (queue, at);
+"""
+"""`at` is a line's byte offset in the file. Jobs are indexed by key, because flows refer to keys.
+
+`parts` lists keys that are known not to be jobs: scheduler hashes, job logs and the like.
+"""
+
+_UNCHANGED = """
+SELECT at FROM jobs WHERE db = ?1 AND key = ?2 AND has_key AND is_in_place AND NOT has_changed
+AND NOT EXISTS (
+    SELECT 1 FROM children LEFT JOIN jobs AS child ON child.db = ?1 AND child.key = children.child
+    WHERE children.db = ?1 AND parent = ?2
+    AND coalesce(child.has_changed OR NOT (child.has_key AND child.is_in_place), is_awaited)
+)
+"""
+
+_Line = TypeVar("_Line", bound=QueuePart)
+
+
+class EarlierExport:
+    """An index of an export file. A job counts as changed until it is seen in its old state.
+
+    Args:
+        database: An SQLite database with `SCHEMA`.
+        file: The export file.
+        states: The queues whose lines may be reused, keyed by their names on the server.
+
+    Raises:
+        BadLineError: The file has a line that cannot be decoded.
+    """
+
+    def __init__(
+        self, database: sqlite3.Connection, file: BinaryIO, states: Mapping[Queue, QueueState]
+    ) -> None:
+        self._database, self._run, self._file = database, database.execute, file
+        self._numbers = {queue: number for number, queue in enumerate(states)}
+        self._dbs = {queue: state.db for queue, state in states.items()}
+        names = {(state.prefix, state.queue, state.db): queue for queue, state in states.items()}
+        offset = file.seek(0)
+        for content in file if names else ():
+            line = export_format.decode(content, "the previous export")
+            if isinstance(line, QueuePart) and (
+                queue := names.get((line.prefix, line.queue, line.db or 0))
+            ):
+                self._add(queue, line, offset)
+            offset += len(content)
+
+    def _add(self, queue: Queue, line: QueuePart, offset: int) -> None:
+        if isinstance(line, JobLine):
+            self._add_job(queue, line, offset)
+            return
+        name = b""
+        if isinstance(line, SchedulerLine):
+            name = to_bytes(line.id)
+            self._add_part(queue, layout.SCHEDULED + name)
+        elif isinstance(line, KeyLine):
+            name = to_bytes(line.key)
+        row = (self._numbers[queue], line.kind, name, offset)
+        self._run("INSERT OR IGNORE INTO others VALUES (?, ?, ?, ?)", row)
+
+    def _add_job(self, queue: Queue, job: JobLine, offset: int) -> None:
+        name = to_bytes(job.id)
+        db, key = self._key(queue, name)
+        score = float(job.place) if job.state in SCORED else None
+        # A running job updates its data and writes its log without an event.
+        flags = (job.state == ORPHANED, job.state == "active")
+        row = (db, key, self._numbers[queue], name, offset, job.state, score, *flags)
+        self._run(
+            "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)", (*row, job.rank)
+        )
+        for part, suffix in MORE.items():
+            if getattr(job, part):
+                self._add_part(queue, name + suffix)
+        for child in job.dependencies:
+            row_of_child = (db, key, to_bytes(child))
+            self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, 1)", row_of_child)
+        if parent := job.fields.get("parentKey"):  # even a finished child: it can be retried
+            self._run(
+                "INSERT OR IGNORE INTO children VALUES (?, ?, ?, 0)", (db, to_bytes(parent), key)
+            )
+
+    def _add_part(self, queue: Queue, suffix: bytes) -> None:
+        self._run("INSERT OR IGNORE INTO parts VALUES (?, ?)", self._key(queue, suffix))
+
+    def _key(self, queue: Queue, suffix: bytes) -> tuple[int, bytes]:
+        return self._dbs[queue], queue.key(suffix)
+
+    def has_job(self, queue: Queue, job: bytes) -> bool:
+        """Return whether the export has a job of that id."""
+        query = "SELECT 1 FROM jobs WHERE db = ? AND key = ?"
+        return self._run(query, self._key(queue, job)).fetchone() is not None
+
+    def has_part(self, queue: Queue, suffix: bytes) -> bool:
+        """Return whether a key was a scheduler's hash or a job's extra key, such as its log."""
+        query = "SELECT 1 FROM parts WHERE db = ? AND key = ?"
+        return self._run(query, self._key(queue, suffix)).fetchone() is not None
+
+    def jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
+        """Yield the ids and states of a queue's jobs, in the order of its lists."""
+        query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY rank, at"
+        return self._run(query, (self._numbers[queue],))
+
+    def see_all(self, queue: Queue) -> None:
+        """Record that no job of a queue has moved."""
+        query = "UPDATE jobs SET has_key = 1, is_in_place = 1 WHERE queue = ?"
+        self._run(query, (self._numbers[queue],))
+
+    def see_keys(self, queue: Queue, ids: Iterable[bytes]) -> None:
+        """Record that the keys of jobs exist."""
+        rows = [self._key(queue, job) for job in ids]
+        self._database.executemany("UPDATE jobs SET has_key = 1 WHERE db = ? AND key = ?", rows)
+
+    def see(self, queue: Queue, state: str, places: Iterable[tuple[bytes, float | None]]) -> None:
+        """Record the jobs that are in a state now, each with its score if it has one."""
+        states = ("waiting", "paused") if state in ("waiting", "paused") else (state, state)
+        self._database.executemany(
+            "UPDATE jobs SET is_in_place = state IN (?, ?) AND score IS ? WHERE db = ? AND key = ?",
+            [(*states, score, *self._key(queue, job)) for job, score in places],
+        )
+
+    def mark_changed(self, db: int, keys: Iterable[bytes]) -> None:
+        """Record that jobs must be read again."""
+        rows = [(db, key) for key in keys]
+        self._database.executemany("UPDATE jobs SET has_changed = 1 WHERE db = ? AND key = ?", rows)
+
+    def mark_all_changed(self, queue: Queue) -> None:
+        """Record that all jobs of a queue must be read again."""
+        self._run("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._numbers[queue],))
+
+    def unchanged_at(self, queue: Queue, job: bytes) -> int | None:
+        """Return a job's offset in the file; None if it or a child may have changed."""
+        row = self._run(_UNCHANGED, self._key(queue, job)).fetchone()
+        return int(row[0]) if row else None
+
+    def offset(self, queue: Queue, kind: str, name: bytes) -> int | None:
+        """Return the offset of a scheduler's or key's line; None if the export lacks it."""
+        query = "SELECT at FROM others WHERE queue = ? AND kind = ? AND name = ?"
+        row = self._run(query, (self._numbers[queue], kind, name)).fetchone()
+        return int(row[0]) if row else None
+
+    def offsets(self, queue: Queue, kind: str) -> dict[bytes, int]:
+        """Return the offsets of a queue's "scheduler", "key" or "queue" lines, by name."""
+        query = "SELECT name, at FROM others WHERE queue = ? AND kind = ?"
+        return dict(self._run(query, (self._numbers[queue], kind)))
+
+    def line(self, at: int, kind: type[_Line]) -> _Line:
+        """Return the line at an offset."""
+        self._file.seek(at)
+        line = export_format.decode(self._file.readline(), "the previous export")
+        if not isinstance(line, kind):
+            raise export_format.BadLineError("it has changed since it was indexed")
+        return line

@@ -1,0 +1,338 @@
+"""`archive list`, `verify`, `status`, `prune` and `accept` for a store of exports.
+
+An export's record is its metadata. The journal logs job changes between two exports, in segments.
+An accident file holds the jobs that one deletion, such as a flush, took from the server.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.local import clock
+from sturdis.access.reach.reached import Reached
+from sturdis.data.archive import lease, segments
+from sturdis.data.archive import losses as lost_jobs
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.exports import records, retention, storage
+from sturdis.data.archive.exports.comparison import Comparison, compare
+from sturdis.data.archive.exports.journal import segments as journal
+from sturdis.data.archive.exports.ledger.lag import Coverage
+from sturdis.data.archive.exports.records import (
+    ACCEPTED,
+    DAMAGED,
+    DATA,
+    Listing,
+    Loss,
+    MissedEvents,
+    Record,
+)
+from sturdis.data.archive.faults import Fault
+from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.data.archive.lease import ArchiverRecord
+from sturdis.data.archive.prune import Expired, unreadable
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores.store import ExistsError, Store, exists
+from sturdis.errors import ArchiveError
+from sturdis.text import units
+
+NOTED_MS = 86_400_000
+"""How long `status` keeps reporting a gap in the journal or an eviction."""
+
+JOINED_MS = 60_000
+"""Gaps that are at most this far apart are reported as one."""
+
+RESTART_MS = 30_000
+
+_EMPTY = Fault("empty", "no export is stored yet")
+
+GRACE_MS = 15_000
+"""How long after its expected time an export counts as overdue."""
+
+
+class Stored(Struct, frozen=True):
+    """An export in the store."""
+
+    time_ms: int
+    size: int
+    """Compressed size in bytes."""
+    record: Record | None
+    problems: tuple[str, ...]
+    unknown: str = ""
+    """Why it could not be read, such as a missing key. Its integrity is then unknown."""
+
+
+class Status(Struct, frozen=True):
+    """Whether the exports of a server are restorable and current."""
+
+    newest: Record | None
+    proof: Proof | None
+    problems: tuple[str, ...]
+    held: tuple[Loss, ...] = ()
+    """Losses whose exports outlive the retention period. Major ones are also in `problems`."""
+    advice: Advice | None = None
+    notes: tuple[str, ...] = ()
+    """Recent journal gaps and evictions, for which the backup may lack jobs."""
+    lacking: Loss | None = None
+    """Backed-up jobs missing from a different server, which may be a replacement."""
+    faults: tuple[Fault, ...] = ()
+    """The `problems` of the backup itself, with their codes."""
+    quiet: tuple[Loss, ...] = ()
+    coverage: Coverage = Coverage()
+    reported_ms: int = 0
+    """When the archiver last stored anything."""
+
+
+def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
+    """Yield the `last` exports (0: all), oldest first. `verify` reads each in full."""
+    listing = storage.listing(store)
+    times = listing.times[-last:]
+
+    def describe(time_ms: int) -> Stored:
+        name = records.object_name(time_ms, DATA)
+        if period := encryption.locked(store, name):
+            reason = key_periods.lacking(period)
+            return Stored(time_ms, listing.sizes.get(name, 0), None, (reason,), reason)
+        return _describe(store, listing, time_ms, verify=verify)
+
+    if verify:
+        yield from map(describe, times)
+        yield from _damaged_since_exports(store, storage.openable(store, listing))
+        return
+    pool = ThreadPoolExecutor(segments.AT_ONCE)
+    try:
+        yield from pool.map(describe, times)
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
+    """Yield the accident files and journal segments that are damaged."""
+    for time_ms in listing.accidents:
+        try:
+            deque(storage.read(store, storage.read_record(store, time_ms, of_accident=True)), 0)
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            yield Stored(time_ms, 0, None, (f"{error.what}: {error.why}",))
+    for segment in journal.read(store, journal.since(listing.sizes, max(listing.times, default=0))):
+        if segment.header is None and exists(store, segment.name):
+            yield Stored(segment.time_ms, 0, None, (f"{segment.name} is damaged",))
+
+
+def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = False) -> Stored:
+    name, record = records.object_name(time_ms, DATA), None
+    problems = [] if listing.sizes.get(name) else [f"{name} is missing"]
+    try:
+        record = storage.read_record(store, time_ms)
+        if verify and not problems:
+            deque(storage.read(store, record), maxlen=0)
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        problems.append(f"{error.what}: {error.why}")
+    damage_marker = records.object_name(time_ms, DAMAGED)
+    with suppress(ArchiveError):  # the store may be read-only
+        if verify and problems:
+            store.create(damage_marker, b"")
+        elif verify and damage_marker in listing.sizes:
+            store.remove(damage_marker)
+        elif damage_marker in listing.sizes and not problems:
+            problems.append(f"{name} was found damaged")
+    return Stored(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
+
+
+@contextmanager
+def recording_damage(store: Store) -> Iterator[None]:
+    """Mark an export that a restore finds damaged, so `status` fails until the next one."""
+    try:
+        yield
+    except ArchiveError as error:
+        time_ms = records.time_of(error.object_name)
+        if error.code == "archive.damaged" and time_ms is not None:
+            with suppress(ArchiveError):
+                _describe(store, storage.listing(store), time_ms, verify=True)
+        raise
+
+
+def status(store: Store, server: Reached | None = None, *, is_routine: bool = False) -> Status:
+    """Check that the newest export is stored, is recent, and was taken from `server`.
+
+    Unless `is_routine` is set, also compare the jobs of the store with those of the server.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        TargetError: Not all queues of the server can be read.
+    """
+    listing, proof = storage.listing(store), segments.last_proof(store)
+    newest = _describe(store, listing, listing.times[-1]) if listing.times else None
+    faults = [Fault("damaged", problem) for problem in newest.problems] if newest else [_EMPTY]
+    if newest is None or (record := newest.record) is None:
+        return Status(None, proof, tuple(fault.message for fault in faults), faults=tuple(faults))
+    exporter = lease.read(store) or ArchiverRecord()
+    target = exporter.target or "TARGET"
+    hints = Advice.of(str(store), server) if server else Advice(str(store), target)
+    compared = Comparison(retention.recorded(record, listing))
+    if server is not None:
+        compared = compare(store, listing, record, server, is_routine=is_routine)
+    last_segments = journal.stored_since(store, record.time_ms)
+    last_ms = journal.time_of(max(last_segments, default="")) or 0
+    reported_ms = max(record.time_ms + record.took_ms, last_ms)
+    has_stopped = journal.has_stopped(store, last_segments)
+    delay = _delay(record, reported_ms, compared.coverage, has_stopped=has_stopped)
+    faults += (*filter(None, [delay]), *compared.faults, *_failures(record, proof, exporter, hints))
+    held = retention.undecided(compared.losses, listing)
+    problems = [fault.message for fault in faults]
+    alarms = (loss for loss in held if loss.is_major)
+    problems += (describe_loss(loss, store, hints.target, hints.options) for loss in alarms)
+    notes = (*compared.notes, *_recent_gaps((*record.missed, *compared.missed)))
+    return Status(
+        record, proof, tuple(problems), held, hints, notes, compared.lacking, tuple(faults),
+        retention.quiet_parts(compared.losses, listing), compared.coverage, reported_ms,
+    )  # fmt: skip
+
+
+def _delay(
+    newest: Record, reported_ms: int, coverage: Coverage, *, has_stopped: bool
+) -> Fault | None:
+    """Return the strongest sign that new jobs are not being stored."""
+    if is_overdue(newest, clock.now_ms()):
+        due = shown_time(newest.time_ms + newest.window_ms)
+        message = f"the next export was due by {due}: `archive run --exports` stores none"
+        return Fault("no_archiver", message)
+    # A restart of the archiver takes a moment, which matters only if jobs arrive in it.
+    is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_MS
+    if (has_stopped and not is_restarting) or (
+        newest.is_journaled and journal.is_overdue(reported_ms)
+    ):
+        how = "the archiver was stopped" if has_stopped else "the journal ends"
+        return Fault("no_archiver", f"{how} at {shown_time(reported_ms)}: no later job is stored")
+    if late := [lag.queue.short for lag in coverage.lags if lag.is_late]:
+        message = f"the events of {units.listed(late, 3)} are not being stored"
+        return Fault("behind", f"{message}; see whether the archiver runs, and read its messages")
+    return None
+
+
+def _failures(
+    newest: Record, proof: Proof | None, exporter: ArchiverRecord, hints: Advice
+) -> Iterator[Fault]:
+    """Yield the exports and test restores that the archiver could not make, with what to type."""
+    if exporter.unread:
+        message = f"not all jobs are backed up, since {exporter.unread}; raise maxmemory"
+        yield Fault("behind", message)
+    if exporter.failure and exporter.failed_ms > newest.time_ms:
+        yield Fault("behind", f"the last export failed: {exporter.failure}")
+    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
+        yield Fault("unproven", f"{unproven}; `{hints.archive('prove')}` tries it now")
+    if proof is not None and proof.differences:
+        yield Fault("unproven", f"the last test restore failed: {proof.differences[0]}")
+
+
+def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
+    """Describe the gaps of the last day. Those of a queue that follow each other count as one."""
+    merged: list[MissedEvents] = []
+    latest: dict[object, int] = {}
+    for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS):
+        index = latest.get((gap.queue, gap.cause))
+        if index is not None and gap.since_ms - merged[index].until_ms < JOINED_MS:
+            before = merged[index]
+            merged[index] = replace(gap, since_ms=before.since_ms, keys=before.keys + gap.keys)
+        else:
+            latest[gap.queue, gap.cause] = len(merged)
+            merged.append(gap)
+    return map(str, merged)
+
+
+def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -> None:
+    """Delete the journal segments before an export, which makes them redundant.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    names = journal.stored_since(store, 0)
+    for name in sorted({*names} - {*journal.since(names, before_ms)}):
+        checkpoint()
+        if not encryption.locked(store, name):
+            store.remove(name)
+
+
+def is_overdue(newest: Record, now_ms: int) -> bool:
+    """Return whether a later export should have been stored, even if it took twice as long."""
+    return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + GRACE_MS
+
+
+def describe_loss(
+    loss: Loss, store: Store, target: str = "TARGET", options: Sequence[str] = ()
+) -> str:
+    """Return a loss with the commands that restore it into `target`, or accept it."""
+    return f"{loss}: {advice(loss, store, target, options)}"
+
+
+def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -> str:
+    """Return the commands that restore a loss into `target`, or accept it."""
+    only = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
+    target = lost_jobs.target_for(target, loss.queues)
+    return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only, options)
+
+
+def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
+    """Accept recorded losses as intended, optionally only in `queues` or at `point`.
+
+    Raises:
+        UsageError: `usage`: a queue has lost no jobs.
+    """
+    listing, accepted = storage.listing(store), []
+    newest = next(storage.newest_first(store, listing.times), None)
+    recorded = [*retention.recorded(newest, listing)] if newest else []
+    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in recorded])
+    recorded = [loss for loss in recorded if point in (None, shown_time(loss.export_ms))]
+    missing = [(loss, retention.missing(loss, listing)) for loss in recorded]
+    chosen = lost_jobs.chosen((queue for _loss, names in missing for queue in names), queues)
+    for loss, missing_queues in missing:
+        selected = [queue for queue in missing_queues if queue in chosen or not queues]
+        for suffix in map(records.acceptance, selected) if queues else (ACCEPTED,):
+            with suppress(ExistsError):
+                store.create(records.object_name(loss.export_ms, suffix), b"")
+        if selected:
+            accepted.append(retention.narrowed(loss, selected, listing))
+    return accepted
+
+
+def prune(
+    store: Store,
+    since_ms: int,
+    agree: Callable[[Expired], None] = lambda _plan: None,
+    *,
+    dry_run: bool = False,
+) -> tuple[Expired, tuple[Loss, ...]]:
+    """Delete the exports that no restore to `since_ms` or later needs.
+
+    Return the deleted objects, and the losses that keep an older export. Nothing is deleted unless
+    the oldest remaining export is intact, nor anything whose encryption key was not given.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    listing = storage.listing(store)
+    undecryptable = unreadable(store, retention.expired(listing, since_ms, ()))
+    listing = storage.openable(store, listing)
+    earlier = [time_ms for time_ms in listing.times if time_ms <= since_ms]
+    if not earlier:
+        return Expired(since_ms, (), 0, kept=undecryptable), ()
+    open_losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
+    pinning = tuple(loss for loss in open_losses if loss.export_ms < earlier[-1])
+    names = retention.expired(listing, since_ms, [loss.export_ms for loss in pinning])
+    needed_segments = journal.since(listing.sizes, earlier[-1])
+    names += tuple(sorted({*journal.since(listing.sizes, 0)}.difference(needed_segments)))
+    expired = Expired(
+        since_ms, names, sum(listing.sizes[name] for name in names), kept=undecryptable
+    )
+    if names and not dry_run:
+        deque(storage.read(store, storage.read_record(store, earlier[-1])), maxlen=0)
+        agree(expired)
+        for name in names:
+            store.remove(name)
+    return expired, pinning

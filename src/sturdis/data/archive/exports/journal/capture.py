@@ -1,0 +1,157 @@
+"""Reads the jobs that events name again, with their places.
+
+The queues of one database are read together, so more of them take no more round trips.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import reader
+from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.bullmq.reader import ReadJob
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.model.bullmq.changes import Change, fold
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, array, count, strings
+
+FRONT = 100
+"""How many jobs at the front of a wait list are read, besides one for each that has entered it."""
+
+_OF_JOBS_WITH_PARTS = ("active", "waiting-children")
+"""Events after which a job may have logs or children."""
+
+
+class Reading:
+    """The new events of a queue, and the block that takes them with all that is read after them."""
+
+    def __init__(self, block: Block, events: Sequence[Event] = ()) -> None:
+        self.block, self.events = block, events
+        self.changes = block.changes = fold(events, is_bull=block.is_of_bull)
+        cleans = (event for event in events if event.kind == "cleaned")
+        block.cleaned = sum(count(event.fields.get(b"count")) for event in cleans)
+        pauses = [event.kind for event in events if event.kind in ("paused", "resumed")]
+        block.is_paused = pauses[-1] == "paused" if pauses else None
+
+    def store_contents(self, store: Callable[[Block], None]) -> None:
+        """Store the changes up to the last that was read in a block of their own, to save RAM."""
+        block = self.block
+        ends = (end for end, change in enumerate(block.changes, start=1) if change.fields)
+        if not (end := max(ends, default=0)):
+            return
+        store(replace(block, cursor=block.after, cleaned=0, changes=block.changes[:end], front=()))
+        for change in block.changes[:end]:
+            change.fields = change.parts = None
+        block.gap, block.is_blind, block.changes = "", False, block.changes[end:]
+
+
+Readings = Mapping[Queue, Reading]
+
+
+def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
+    """Add job ids to Bull's `delayed` events, which carry only the due time."""
+    times: dict[Queue, list[int]] = {}
+    ranges: dict[Queue, list[Command]] = {}
+    for queue, reading in bulls.items():
+        details = dict.fromkeys(event.detail for event in reading.events if event.job is None)
+        times[queue] = [int(due) for due in details if due.isdigit()]
+        scores = ((due * DELAY_UNIT, f"({(due + 1) * DELAY_UNIT}") for due in times[queue])
+        ranges[queue] = [("ZRANGEBYSCORE", queue.key("delayed"), *span) for span in scores]
+    completed = {}
+    for queue, replies in masters.ask(ranges).items():
+        events = [*bulls[queue].events]
+        # Append them last: a job that is delayed now became so after all its other events.
+        for due, reply in zip(times[queue], replies, strict=True):
+            fields = {b"delay": b"%d" % due}
+            events += [Event(events[-1].id, "delayed", job, fields) for job in strings(reply)]
+        completed[queue] = Reading(bulls[queue].block, events)
+    return completed
+
+
+def read_jobs(
+    link: Link, readings: Readings, on_unread: Callable[[], None]
+) -> Iterator[list[ReadJob]]:
+    """Add the jobs and their places to the changes, and yield each batch of about 1 MB.
+
+    `on_unread` is called for each job that the server has no room to send.
+
+    Raises:
+        RefusedError: The user may not read them.
+    """
+    budget.of(link).purpose = "save"
+    wanted: dict[bytes, tuple[Queue, Change]] = {}
+    bases: dict[bytes, bytes] = {}
+    new = set()
+    for queue, reading in readings.items():
+        base = queue.key(b"")
+        written = {event.job for event in reading.events if not _is_start(event)}
+        begun = {event.job for event in reading.events if event.kind in _OF_JOBS_WITH_PARTS}
+        for job, change in {to_bytes(change.id): change for change in reading.changes}.items():
+            if change.state in ("completed", "removed"):
+                continue
+            if change.state != "active" or job in written:
+                wanted[base + job], bases[base + job] = (queue, change), base
+            if change.added and job not in begun and not reading.block.is_of_bull:
+                new.add(base + job)
+    read = partial(reader.read_by_key, link, bases=bases, new=new)
+    for jobs in reader.skipping_large(read, [*wanted], lambda _key: on_unread(), attrgetter("key")):
+        changes: dict[Queue, list[Change]] = defaultdict(list)
+        for content in jobs:
+            queue, change = wanted[content.key]
+            change.fields, change.parts = content.fields, content.parts or None
+            changes[queue].append(change)
+        _add_places(link, readings, changes)
+        yield jobs
+
+
+def _is_start(event: Event) -> bool:
+    """Return whether an event only takes a job towards a worker, and so leaves its data alone."""
+    is_promotion = event.kind == "waiting" and event.fields.get(b"prev") == b"delayed"
+    return is_promotion or event.kind == "active"
+
+
+def _add_places(link: Link, readings: Readings, read: Mapping[Queue, Sequence[Change]]) -> None:
+    """Look for jobs where their events say. One that is not there has moved on, or was deleted."""
+    in_sets: dict[tuple[Queue, str], list[Change]] = defaultdict(list)
+    for queue, changes in read.items():
+        for change in changes:
+            has_priority = (change.fields or {}).get("priority", "0") != "0"
+            state = "prioritized" if has_priority and change.state == "waiting" else change.state
+            if state in SCORED:
+                in_sets[queue, state].append(change)
+    commands: list[Command] = []
+    for (queue, state), changes in in_sets.items():
+        commands.append(("ZMSCORE", queue.key(state), *(change.id for change in changes)))
+    with_waiting = [queue for queue, changes in read.items() if _waiting(changes)]
+    for queue in with_waiting:
+        length = budget.page(link, len(_waiting(readings[queue].changes)) + FRONT)
+        # Until BullMQ 6, pausing a queue renames its list.
+        commands += [("LRANGE", queue.key(part), -length, -1) for part in ("wait", "paused")]
+    replies = iter(ask(link, commands))
+    for ((_queue, state), changes), reply in zip(in_sets.items(), replies, strict=False):
+        for change, score in zip(changes, array(reply), strict=False):
+            if isinstance(score, bytes):
+                change.state, change.place = state, score.decode()
+    for queue, waiting, paused in zip(with_waiting, replies, replies, strict=True):
+        _add_front(readings[queue], [*strings(waiting), *strings(paused)])
+
+
+def _waiting(changes: Sequence[Change]) -> dict[str, Change]:
+    return {change.id: change for change in changes if change.state == "waiting"}
+
+
+def _add_front(reading: Reading, tail: Sequence[bytes]) -> None:
+    """Record the order of the next jobs, if any has just entered. Others have gone to the back."""
+    line, entered, end = [*map(to_text, reversed(tail))], _waiting(reading.changes), 0
+    for position, job in enumerate(line, start=1):
+        if job in entered:
+            entered[job].place, end = "", position
+    reading.block.front = line[:end]

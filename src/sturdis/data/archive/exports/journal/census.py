@@ -1,0 +1,208 @@
+"""Polls for changes that emit no event: a new queue, a drain, an eviction, a restore.
+
+It only decides when to take an early export, which then finds out what happened. While there are no
+events and the key count is constant, a poll costs one command per master.
+"""
+
+import re
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from sturdis.access.bullmq import queues
+from sturdis.access.bullmq.search import MOST_KEYS_A_STEP
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask, info
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports.live import may_evict_jobs
+from sturdis.data.archive.losses import MARKS
+from sturdis.model.bullmq import queues as bullmq
+from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.events import ENDS
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import count, number, parts, strings
+
+COUNT_SECONDS = 20.0
+"""Time between two counts of a queue while the server is busy."""
+
+KEYS_OF_STATES = 3
+"""Keys of a busy queue that come and go with its jobs, such as `wait` and `active`."""
+
+MAX_OTHER_NAMES = 50_000
+"""Limit of the cache of names that are not queues, such as `cart:42` of key `cart:42:id`."""
+
+_UNFINISHED = tuple(state for state in STATES if state.name not in FINISHED)
+
+
+@dataclass
+class Tally:
+    """A lower bound on a queue's unfinished jobs, from its last count and the events since."""
+
+    at_least: int = 0
+    counted: int | None = None
+    """The latest count. It is checked after the next read, as jobs may have just ended."""
+    has_events: bool = False
+    is_stale: bool = True
+    """Whether anything on the server has changed since the count."""
+    ended_since_count: int = 0
+    growth: int | None = None
+    """Jobs added minus jobs ended since the last poll; None if there were no events."""
+    counted_at: float = float("-inf")
+    sizes: Mapping[str, int] | None = None
+    """The size of each state's key at the last count."""
+
+    def note(self, changes: Collection[Change], *, has_new_ids: bool) -> None:
+        """Update the bound from changes. Bull does not flag new jobs, so its bound is weaker."""
+        ended = sum(change.state in ENDS for change in changes)
+        added = sum(bool(change.added) for change in changes)
+        if not has_new_ids:
+            added = sum(_is_just_added(change) for change in changes)
+        self.has_events, self.growth = True, (self.growth or 0) + added - ended
+        self.ended_since_count += ended
+        # Jobs added in the first read after a count may already be part of that count.
+        self.at_least += (added if self.counted is None else 0) - ended
+
+    def settle(self) -> bool:
+        """Reset the lower bound to the latest count, and return whether jobs were missing.
+
+        Call this only after all events up to that count were passed to `note`.
+        """
+        if self.counted is None:
+            return False
+        is_short = self.counted < self.at_least
+        self.at_least, self.counted = self.counted - self.ended_since_count, None
+        return is_short
+
+
+def _is_just_added(change: Change) -> bool:
+    """Return whether a job of Bull is new, and was not promoted or retried."""
+    fields = change.fields or {}
+    is_untouched = bool(fields) and "attemptsMade" not in fields
+    return is_untouched and (change.state == "delayed") == (fields.get("delay", "0") != "0")
+
+
+class Census:
+    """Polls the key counts and queue sizes of one server, and scans it for new queues."""
+
+    def __init__(self) -> None:
+        self.tallies: dict[Queue, Tally] = {}
+        self._keys: dict[tuple[str, int], int] | None = None
+        self._cursors: dict[tuple[str, int], bytes] = {}
+        """SCAN cursors of the unfinished searches for new queues, by master and database."""
+        self._search_again: set[tuple[str, int]] = set()
+        self._non_queues: set[Queue] = set()
+        self._marks: dict[Queue, int] = {}
+        self._writes: list[str] = []
+        self._evictions: int | None = None
+        self.has_shrunk = self.has_writes = self.has_evicted = False
+        """Whether more keys have gone than the events explain, whether anything was written, and
+        whether keys were evicted that may be jobs; each between the last two polls."""
+
+    def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
+        """Return whether keys without an expiry have come or gone since the last call."""
+        before, keys = self._keys, {}
+        infos = []
+        for name, link in masters.links.items():
+            keys[name, link.db] = 0
+            if isinstance(fields := info(link), Unseen):
+                before = None
+                continue
+            infos.append(fields)
+            for db, line in fields.items():
+                if re.fullmatch(r"db\d+", db) and (int(db[2:]) == link.db or not link.is_of_db):
+                    sizes = parts(line)
+                    keys[name, int(db[2:])] = number(sizes, "keys") - number(sizes, "expires")
+        self._keys = keys
+        self.has_shrunk = before is not None and sum(keys.values()) < self._fewest_keys(before)
+        self._note_counters(infos)
+        self.has_writes |= had_events or keys != before
+        if had_events or keys != before:
+            self._search_again.update(keys)
+            for tally in self.tallies.values():
+                tally.is_stale = True
+        return keys != before
+
+    def _note_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
+        writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]
+        evictions = sum(number(fields, "evicted_keys") for fields in infos)
+        self.has_writes = writes != self._writes
+        has_grown = self._evictions is not None and evictions > self._evictions
+        self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
+        self._writes, self._evictions = writes, evictions
+
+    def _fewest_keys(self, before: Mapping[tuple[str, int], int]) -> int:
+        """Estimate the lowest key count to expect, from the last poll and the events since."""
+        total = sum(before.values())
+        for tally in self.tallies.values():
+            if tally.growth is not None:
+                total += tally.growth - KEYS_OF_STATES
+            tally.growth = None
+        return total
+
+    def new_queues(self, masters: Masters, known: Collection[Queue]) -> Iterator[QueueSnapshot]:
+        """Run one SCAN step on each database, and yield the new queues that it finds."""
+        for location in self._search_again - self._cursors.keys():
+            self._search_again.discard(location)
+            self._cursors[location] = b"0"
+        for (name, db), cursor in [*self._cursors.items()]:
+            del self._cursors[name, db]
+            if (link := masters.links.get(name)) is None:
+                continue
+            own_db = None if db == link.db else db
+            with keyspace.selected(link, own_db):
+                scan = ("SCAN", cursor, "MATCH", bullmq.PATTERN, "COUNT", MOST_KEYS_A_STEP)
+                match ask(link, [scan]):
+                    case [(bytes(next_cursor), keys)]:
+                        if next_cursor != b"0":
+                            self._cursors[name, db] = next_cursor
+                        names = (
+                            bullmq.named_by(key, own_db, any_bytes=True) for key in strings(keys)
+                        )
+                        unknown = {*filter(None, names)}.difference(known, self._non_queues)
+                        on_master = [queue for queue in unknown if masters.is_on(name, queue)]
+                        snapshots = self._look(link, on_master[: queues.LOOKED_AT])
+                    case _:
+                        snapshots = []
+            yield from snapshots
+
+    def _look(self, link: Link, names: list[Queue]) -> list[QueueSnapshot]:
+        try:
+            snapshots = queues.look(link, names)
+        except RefusedError:  # another program's keys; the next export decides
+            snapshots = []
+        if len(self._non_queues) < MAX_OTHER_NAMES:
+            self._non_queues |= {*names} - {snapshot.queue for snapshot in snapshots}
+        return snapshots
+
+    def count(self, masters: Masters) -> None:
+        """Count the unfinished jobs of the queues that may have lost some."""
+        now, due = time.monotonic(), {}
+        for queue, tally in self.tallies.items():
+            is_due = tally.is_stale and now - tally.counted_at >= COUNT_SECONDS
+            if tally.counted is not None or not (is_due or self.has_shrunk):
+                continue
+            states = list(_UNFINISHED)
+            if tally.sizes is not None and not tally.has_events:
+                states = [state for state in states if tally.sizes.get(state.part)]
+            if states:
+                due[queue] = {state.part: (state.count, queue.key(state.part)) for state in states}
+        commands = {queue: [*counts.values()] for queue, counts in due.items()}
+        for queue, sizes in masters.ask(commands).items():
+            tally = self.tallies[queue]
+            tally.sizes = dict(zip(due[queue], map(count, sizes), strict=True))
+            tally.counted, tally.counted_at = sum(tally.sizes.values()), now
+            tally.has_events = tally.is_stale = False
+            tally.ended_since_count = 0
+
+    def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:
+        """Return whether a restore has written to one of these queues since the last call."""
+        replies = masters.ask({queue: [("HLEN", queue.key(MARKS))] for queue in names})
+        before = self._marks
+        self._marks = before | {queue: count(size) for queue, (size,) in replies.items()}
+        return any(self._marks[queue] > before.get(queue, 0) for queue in names)
+
+    def forget_other_names(self) -> None:
+        """Clear the cache of names that were not queues, so that they are checked again."""
+        self._non_queues.clear()

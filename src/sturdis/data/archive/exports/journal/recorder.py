@@ -1,0 +1,530 @@
+"""Follows the events of all queues into the journal, and asks for an export after a gap.
+
+The journal is the log of job changes between two exports, stored in segments. A gap is a stretch of
+events that were missed. An accident is a bulk deletion of jobs, such as a flush.
+"""
+
+import math
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from threading import Condition, Event, Thread
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import discovery, events, queues
+from sturdis.access.bullmq.follow import Batch, Follower
+from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.waiting import Waiter
+from sturdis.access.local import clock
+from sturdis.access.reach import failover
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import RefusedError, info
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive import notices
+from sturdis.data.archive.exports.journal import capture, segments
+from sturdis.data.archive.exports.journal.capture import Reading
+from sturdis.data.archive.exports.journal.census import Census, Tally
+from sturdis.data.archive.exports.journal.rereader import Rereader
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, Uploader
+from sturdis.data.archive.exports.live import run_ids
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import SturdisError
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply, count
+from sturdis.queues.export_run import major_of
+
+
+class Pace(Struct, frozen=True):
+    """How often the recorder queries the server."""
+
+    read_seconds: float
+    """The interval between reads that return events. An accident can destroy the unread ones."""
+    look_seconds: float
+    """The interval between polls for changes that emit no event."""
+
+    @property
+    def window_ms(self) -> int:
+        """The approximate longest delay until a new job is stored."""
+        return 1000 * math.ceil(self.read_seconds + SEGMENT_SECONDS)
+
+
+USUAL, BILLED = Pace(0.15, 3.0), Pace(15.0, 60.0)
+
+BLIND_SECONDS = 2.0
+"""If events went unread for this long, jobs lost in an accident may have run before it."""
+
+RESTART_SECONDS = 60.0
+"""The longest outage that counts as a restart or failover, if the run id has changed.
+
+No jobs are assumed to have run during it.
+"""
+
+RECONNECT_SECONDS, MAX_RECONNECT_SECONDS = 0.1, 5.0
+
+SYNC_SECONDS = 60.0
+
+STOP_SECONDS = 1.0
+
+
+class Recorder:
+    """Writes the journal from its own thread. It never writes to the server.
+
+    Args:
+        server: As for `Exporter`.
+        store: The destination.
+        notify: Called with each notice, from other threads.
+        pace: How often to query the server.
+    """
+
+    def __init__(
+        self, server: Reached, store: Store, notify: Callable[[notices.Notice], None], pace: Pace
+    ) -> None:
+        self._server, self._store, self._notify, self.pace = server, store, notify, pace
+        self.export_wanted, self.loss_suspected = Event(), Event()
+        self.restore_seen = Event()
+        """Triggers an export after a restore, before another accident erases the evidence."""
+        self.uploader: Uploader | None = None
+        self.has_export = False
+        """Whether an export is stored, without which the journal restores nothing."""
+        self.refusal = ""
+        """Why the server refuses to show some or all queues' events; empty if it does not."""
+        self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
+        self._rereader = Rereader(self._block, self._store_block, self.export_wanted.set)
+        self._polled: dict[Queue, Block] = {}
+        """These are stored after the next read, which shows whether an accident came first."""
+        self._polled_cursors: dict[Queue, str] = {}
+        self._thread = Thread(target=self._run, name="journal", daemon=True)
+        self._changed, self._is_stopped = Condition(), False
+        self._syncs_requested = self._syncs_answered = 0
+        self._synced: frozenset[Queue] | None = None
+        self._exported: Record | None = None
+        """The last export, until its queues are followed."""
+        self._suspect_queues: frozenset[Queue] = frozenset()
+        """The queues that have lost jobs, or may have since the last export."""
+        self._busy: set[Queue] = set()
+        """The queues whose jobs moved in the last read. The next shows whether they still exist."""
+        self._last_ids: dict[Queue, int] = {}
+        self._has_searched = False
+        self._run_ids: Sequence[str] = ()
+        self._is_new_process = False
+        """Whether the server has restarted or failed over since the last read."""
+        self._current_at = float("-inf")
+        """The monotonic time up to which all events have been read."""
+        self._failing_since: float | None = None
+
+    def start(self, previous: Record | None, after_ms: int) -> Uploader:
+        """Start recording where the journal of `previous` ended. Does nothing if running.
+
+        Raises:
+            ArchiveError: `archive.store`.
+        """
+        self.has_export = previous is not None
+        if self.uploader is None:
+            names = segments.stored_since(self._store, previous.time_ms if previous else 0)
+            if previous:
+                self._resume(previous, names)
+            last_ms = (segments.time_of(name) or 0 for name in names[-1:])
+            self.uploader = Uploader(self._store, self._notify, max((after_ms, *last_ms)))
+            self._thread.start()
+        return self.uploader
+
+    def _resume(self, previous: Record, names: Sequence[str]) -> None:
+        cursors = {state.name: state.before.last_event for state in previous.queues}
+        for segment in segments.read(self._store, names):
+            for block in segment.blocks:
+                if block.cursor or block.gap:  # the block of a poll covers no events
+                    cursors[block.name] = block.cursor
+        for name, cursor in cursors.items():
+            if cursor and self._is_in_scope(name):
+                self._follower.follow(self._on_server(name), cursor)
+
+    def sync(self) -> frozenset[Queue] | None:
+        """Store all events up to now. Return the followed queues, or None on failure."""
+        with self._changed:
+            self._syncs_requested += 1
+            ticket = self._syncs_requested
+            self._changed.notify_all()
+            self._waiter.wake()
+            is_answered = self._changed.wait_for(
+                lambda: self._syncs_answered >= ticket or self._is_stopped, SYNC_SECONDS
+            )
+            synced = self._synced if is_answered and not self._is_stopped else None
+        is_stored = synced is not None and self._writer.flush(SYNC_SECONDS)
+        return synced if is_stored else None
+
+    def published(self, since_ms: int) -> dict[Queue, set[bytes]]:
+        """Do as `sync`, and return the changed jobs of each Bull queue that has had no gap."""
+        followed = map(self._on_server, self.sync() or ())
+        jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
+        names = segments.stored_since(self._store, since_ms) if jobs else []
+        for segment in segments.read(self._store, names):
+            if segment.header is None:
+                return {}
+            for block in segment.blocks:
+                if block.gap:
+                    jobs.pop(self._on_server(block.name), None)
+                elif (changed := jobs.get(self._on_server(block.name))) is not None:
+                    changed.update(to_bytes(change.id) for change in block.changes)
+        return jobs
+
+    def note_jobs(self, export: Path, began_ms: int) -> None:
+        """Remember the relatives of the jobs in an export file."""
+        with export.open("rb") as lines:
+            self._rereader.relatives.load(lines, began_ms)
+
+    def note_export(self, record: Record, held: Collection[Queue]) -> None:
+        """Follow an export's queues too, and watch the `held` queues for restores."""
+        self._exported = record
+        names = frozenset(map(self._on_server, filter(self._is_in_scope, held)))
+        self._suspect_queues = (
+            self._suspect_queues | names if self.export_wanted.is_set() else names
+        )
+
+    @property
+    def window_ms(self) -> int:
+        """The longest delay until a new job is stored; 0 if some queues are not followed."""
+        return 0 if self.refusal else self.pace.window_ms
+
+    @property
+    def has_bull(self) -> bool:
+        """Whether it follows a queue of Bull."""
+        return bool(self._follower.subscriptions)
+
+    @property
+    def stored_ms(self) -> int:
+        """When the last segment was stored; 0 if none has been."""
+        return self.uploader.stored_ms if self.uploader else 0
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether events are being read and stored. A refusal to show them counts as healthy."""
+        is_reading = self._failing_since is None or bool(self.refusal)
+        is_storing = self.uploader is not None and not self.uploader.is_failing
+        is_silent = not self.refusal and segments.is_overdue(self.stored_ms)
+        return is_reading and is_storing and not is_silent
+
+    def require_running(self) -> None:
+        """Raise `RuntimeError` if an unexpected error has ended one of the journal's threads."""
+        if self.uploader and not (self._thread.is_alive() and self.uploader.is_alive()):
+            raise RuntimeError("the journal has crashed")
+
+    def close(self) -> None:
+        """Read and store the last events. Any thread may call this."""
+        self._stop()
+        self._waiter.wake()
+        if self.uploader is not None:
+            self._thread.join(STOP_SECONDS)
+            self.uploader.close()
+        else:
+            self._waiter.close()
+            self._rereader.relatives.close()
+
+    def _stop(self) -> None:
+        with self._changed:
+            self._is_stopped = True
+            self._changed.notify_all()
+
+    @property
+    def _writer(self) -> Uploader:
+        assert self.uploader is not None  # noqa: S101  the thread starts after it
+        return self.uploader
+
+    def _store_block(self, block: Block) -> None:
+        self._writer.add(block)
+
+    @property
+    def _left_out(self) -> dict[Queue, str]:
+        return self._follower.refused | self._follower.unread
+
+    def _is_in_scope(self, name: Queue) -> bool:
+        address = self._server.address
+        return not address.is_of_db or (name.db or 0) == address.db
+
+    def _on_server(self, name: Queue) -> Queue:
+        db = name.db or 0
+        return Queue(name.prefix, name.name, None if db == self._server.address.db else db)
+
+    def _in_store(self, queue: Queue) -> Queue:
+        db = self._server.address.db if queue.db is None else queue.db
+        return Queue(queue.prefix, queue.name, db or None)
+
+    def _run(self) -> None:
+        with self._follower, closing(self._waiter), self._rereader.relatives, ExitStack() as end:
+            end.callback(self._stop)  # nobody may wait for a thread that has crashed
+            while not self._is_stopped:
+                try:
+                    with self._server.link() as link, Masters(link) as masters:
+                        self._follow(masters)
+                except (SturdisError, RefusedError) as error:
+                    self._fail(error)
+
+    def _fail(self, error: SturdisError | RefusedError) -> None:
+        now = time.monotonic()
+        if isinstance(error, RefusedError) and ErrorReply(str(error)).withheld:
+            self.refusal = str(error)
+        elif self._failing_since is None:
+            why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
+            self._notify(notices.Interrupted("the queues' events are not being read", why))
+        self._failing_since = self._failing_since or now
+        self._finish_sync(self._syncs_requested, None)
+        pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
+        self._pause(segments.HEARTBEAT_SECONDS if self.refusal else pause)
+        self._server = replace(self._server, address=failover.current_address(self._server))
+
+    def _follow(self, masters: Masters) -> None:
+        self._on_connect(masters)
+        polled_at, had_events, is_read_due = float("-inf"), False, True
+        while True:
+            is_last, ticket = self._is_stopped, self._syncs_requested
+            is_syncing = ticket > self._syncs_answered
+            if is_syncing:
+                self._follower.verify()
+            is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
+            if is_poll_due and not is_last:
+                is_read_due |= self._poll(masters, had_events=had_events)
+                polled_at, had_events = time.monotonic(), False
+            began = time.monotonic()
+            has_events = (is_read_due or is_syncing) and self._read(masters)
+            had_events |= has_events
+            if is_syncing:
+                followed = self._follower.queues - self._left_out.keys()
+                self._finish_sync(ticket, frozenset(map(self._in_store, followed)))
+            if is_last:
+                return
+            if has_events:
+                self._pause(began + self.pace.read_seconds - time.monotonic())
+            else:
+                is_read_due = self._wait(masters, polled_at + self.pace.look_seconds)
+            is_read_due |= has_events
+
+    def _on_connect(self, masters: Masters) -> None:
+        """Start on a new connection. Anything missed while disconnected must show as a gap."""
+        running = run_ids(masters)
+        self._is_new_process = bool(self._run_ids) and running != self._run_ids
+        if self._is_new_process and time.monotonic() - self._current_at < RESTART_SECONDS:
+            self._current_at = time.monotonic()
+        if self._is_new_process:
+            self.export_wanted.set()
+        self._run_ids = running
+        if not self._has_searched:  # an export follows, so their earlier events are not needed
+            for snapshot in discovery.find(masters)[0]:
+                if snapshot.queue not in self._follower.cursors:
+                    self._add(masters, snapshot, is_new=False)
+            self._has_searched = True
+        self._follower.verify()
+
+    def _wait(self, masters: Masters, until: float) -> bool:
+        """Wait for an event, and return whether a read is due."""
+        began = time.monotonic()
+        has_news = self._waiter.wait(self._follower, masters, until - began)
+        was_suspended = time.monotonic() > max(began, until) + BLIND_SECONDS
+        if not was_suspended:
+            self._current_at = time.monotonic()
+        return has_news
+
+    def _pause(self, seconds: float) -> None:
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._is_stopped or self._syncs_requested > self._syncs_answered, seconds
+            )
+
+    def _finish_sync(self, ticket: int, synced: frozenset[Queue] | None) -> None:
+        with self._changed:
+            self._syncs_answered, self._synced = ticket, synced
+            self._changed.notify_all()
+
+    def _read(self, masters: Masters) -> bool:
+        """Record pending events for at most ten seconds. Return whether there were any."""
+        has_events, deadline = False, time.monotonic() + 10
+        while True:
+            began, cursors = time.monotonic(), dict(self._follower.cursors)
+            batches = self._follower.read(masters)
+            is_blind = time.monotonic() - self._current_at > BLIND_SECONDS
+            self._record(masters, batches, cursors, is_blind=is_blind)
+            has_events |= bool(batches)
+            if not any(batch.has_more for batch in batches):
+                self._current_at = began
+                break
+            if began > deadline:
+                return True
+        while self._polled:
+            self._store_block(self._polled.popitem()[1])
+        self._note_recovery()
+        shrunk = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
+        broken = [batch.queue for batch in batches if batch.gap in ("reset", "rollback")]
+        if shrunk or broken:
+            self.export_wanted.set()
+            self.loss_suspected.set()
+        self._suspect_queues = self._suspect_queues.union(shrunk, broken)
+        if self._census.was_restored(
+            masters, self._suspect_queues & {batch.queue for batch in batches}
+        ):
+            self.restore_seen.set()
+        return has_events
+
+    def _note_recovery(self) -> None:
+        if self._failing_since is not None and not self.refusal:
+            self._notify(notices.Recovered(time.monotonic() - self._failing_since))
+        self._failing_since, self._is_new_process = None, False
+        if self._follower.unread and not self.refusal:
+            self.export_wanted.set()  # its record tells `status` that more can be lost
+        self.refusal = next(iter(self._left_out.values()), "")
+
+    def _record(
+        self, masters: Masters, batches: list[Batch], cursors: dict[Queue, str], *, is_blind: bool
+    ) -> None:
+        """Record batches. If the server fails, keep the events without the jobs' data."""
+        readings: dict[Queue, Reading] = {}
+        for batch in batches:
+            block = self._block(batch.queue, cursors.get(batch.queue, ""))
+            block.cursor, block.gap = batch.cursor, batch.gap
+            is_unread = batch.gap == "trimmed" or (
+                batch.gap == "unsubscribed" and not self._is_new_process
+            )
+            block.is_blind = bool(batch.gap) and (is_blind or is_unread)
+            block.was_busy = batch.gap == "reset" and batch.queue in self._busy
+            readings[batch.queue] = Reading(block, batch.events)
+            if batch.gap or any(event.is_cut for event in batch.events):
+                self.export_wanted.set()
+        self._busy = {queue for queue, reading in readings.items() if reading.changes}
+        self._follower.verify(self._busy)
+        try:
+            self._complete_bull(masters, readings, is_blind=is_blind)
+            self._rereader.read(masters, readings)
+        except (SturdisError, RefusedError):
+            self.export_wanted.set()
+            raise
+        finally:
+            for queue, reading in readings.items():
+                self._store_block(reading.block)
+                tally = self._census.tallies.setdefault(queue, Tally())
+                tally.note(reading.changes, has_new_ids=not reading.block.is_of_bull)
+
+    def _complete_bull(
+        self, masters: Masters, readings: dict[Queue, Reading], *, is_blind: bool
+    ) -> None:
+        """Add what Bull does not publish: the ids of delayed jobs, and that its counter fell."""
+        bulls = {queue: reading for queue, reading in readings.items() if reading.block.is_of_bull}
+        for queue, last_id in _last_ids(masters, bulls).items():
+            if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
+                bulls[queue].block.gap = "reset"
+                bulls[queue].block.is_blind |= is_blind
+                self.export_wanted.set()
+                self.loss_suspected.set()
+            self._last_ids[queue] = last_id
+        readings |= capture.with_delayed_ids(masters, bulls)
+
+    def _block(self, queue: Queue, cursor: str = "") -> Block:
+        db = self._in_store(queue).db or 0
+        major = None if queue in self._follower.cursors else BULL
+        return Block(queue.prefix, queue.name, db, clock.now_ms(), cursor, cursor, major=major)
+
+    def _poll(self, masters: Masters, *, had_events: bool) -> bool:
+        """Poll for changes that emit no event. Return whether the events must be read next."""
+        census = self._census
+        if self._server.kind == "sentinel" and _is_replica(masters):
+            raise RefusedError("the server is no longer the master")
+        has_changed = census.has_changed(masters, had_events=had_events)
+        if record := self._exported:
+            self._exported = None
+            self._follow_exported(record)
+        for snapshot in census.new_queues(masters, self._follower.queues):
+            self._add(masters, snapshot, is_new=True)
+            has_changed = True
+        for queue in self._follower.queues:
+            census.tallies.setdefault(queue, Tally())
+        census.count(masters)
+        if census.has_writes:
+            follower = self._follower
+            self._polled |= self._rereader.poll(masters, follower.queues, follower.cursors)
+        self._note_evictions()
+        unannounced = self._follower.emptied if census.has_writes else set()
+        self._follower.verify(None if census.has_shrunk else {*self._polled, *unannounced})
+        if has_changed:
+            self._follow_first_jobs(masters)
+            if census.was_restored(masters, self._suspect_queues):
+                self.restore_seen.set()
+        self._report_alive()
+        is_counted = any(tally.counted is not None for tally in census.tallies.values())
+        return has_changed or is_counted or bool(self._polled or unannounced)
+
+    def _report_alive(self) -> None:
+        """Store a segment now and then even without events, unless they cannot be read."""
+        is_due = clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS
+        if is_due and self._failing_since is None:
+            for queue in self._left_out.keys() - self._follower.cursors.keys():
+                self._note_unsubscribed(queue)
+            self._writer.flush()
+
+    def _note_evictions(self) -> None:
+        for queue in self._follower.queues if self._census.has_evicted else ():
+            block = self._polled.setdefault(queue, self._block(queue))
+            block.evicted_after = self._polled_cursors.get(queue, "")
+            self.export_wanted.set()
+        self._polled_cursors = dict(self._follower.cursors)
+
+    def _follow_first_jobs(self, masters: Masters) -> None:
+        """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
+        empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
+        for queue, last_id in _last_ids(masters, empty).items():
+            with keyspace.selected(link := masters.link_of(queue), queue.db):
+                snapshots = queues.look(link, [queue]) if last_id else []
+            for snapshot in snapshots:
+                self._last_ids[queue] = snapshot.counter
+                if not snapshot.is_of_bull:
+                    self._add(masters, snapshot, is_new=True)
+
+    def _follow_exported(self, record: Record) -> None:
+        exported = {self._on_server(state.name): state for state in record.queues}
+        for queue, state in exported.items():
+            if state.before.last_event and queue not in self._follower.cursors:
+                self._follower.follow(queue, state.before.last_event)
+        # Forget deleted queues: some applications create and delete queues all day.
+        for queue, cursor in [*self._follower.cursors.items()]:
+            tally = self._census.tallies.get(queue)
+            if not cursor and queue not in exported and tally and not tally.has_events:
+                self._follower.forget(queue)
+                self._rereader.forget(queue)
+                del self._census.tallies[queue]
+        self._census.forget_other_names()
+
+    def _add(self, masters: Masters, snapshot: QueueSnapshot, *, is_new: bool) -> None:
+        queue = snapshot.queue
+        if snapshot.is_of_bull:
+            self._follower.subscribe(queue)
+            self._last_ids[queue] = snapshot.counter
+            self._note_unsubscribed(queue)
+            if is_new:
+                self.export_wanted.set()
+            return
+        if is_new:
+            self._follower.follow(queue)
+            block = self._block(queue)
+            block.major = major_of(snapshot)
+            self._store_block(block)
+            return
+        with keyspace.selected(link := masters.link_of(queue), queue.db):
+            self._follower.follow(queue, events.extent(link, queue).last)
+
+    def _note_unsubscribed(self, queue: Queue) -> None:
+        block = self._block(queue)
+        block.gap, block.is_blind = "unsubscribed", True
+        self._store_block(block)
+
+
+def _last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
+    replies = masters.ask({queue: [("GET", queue.key("id"))] for queue in names})
+    return {queue: count(last_id) for queue, (last_id,) in replies.items()}
+
+
+def _is_replica(masters: Masters) -> bool:
+    fields = info(masters.entry, "replication")
+    return not isinstance(fields, Unseen) and fields.get("role") == "slave"

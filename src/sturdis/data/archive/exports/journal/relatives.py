@@ -1,0 +1,166 @@
+"""Reads again what a job's events have changed besides the job: its parent and deduplication key.
+
+A job that has ended often has no hash any more, so these names are remembered beforehand.
+"""
+
+import sqlite3
+from collections.abc import Container, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from threading import Lock
+from typing import NamedTuple
+
+from sturdis.access.bullmq import export_format, reader
+from sturdis.access.bullmq.export_format import BadLineError, JobLine
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.local import clock
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link, ask
+from sturdis.data.archive.exports.journal.capture import Readings
+from sturdis.data.archive.exports.journal.segments import Block, Child
+from sturdis.model.bullmq.events import ENDS
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, ErrorReply, Reply
+
+SCHEMA = """
+CREATE TABLE jobs (db, key, parent, deduplication, time_ms, PRIMARY KEY (db, key)) WITHOUT ROWID;
+"""
+
+_NOTE = """
+INSERT INTO jobs VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (db, key)
+DO UPDATE SET parent = ?3, deduplication = coalesce(?4, deduplication), time_ms = ?5
+"""
+
+_LOOKUPS = {
+    "dependencies": "SISMEMBER",
+    "processed": "HGET",
+    "failed": "HGET",
+    "unsuccessful": "ZSCORE",
+}
+"""The keys in which a parent may list a child, in the order in which a child moves."""
+
+_AWAITED = ["dependencies"]
+_LOOKED_IN = {"completed": ["processed"], "failed": [*_LOOKUPS], "removed": [*_LOOKUPS]}
+"""Where to look for a child that has ended. Only after all lookups is its absence a result."""
+
+_OF_PARENT = ("timestamp", "defa")
+"""What identifies a parent, and the field by which a failed child makes it fail."""
+
+
+class _Asked(NamedTuple):
+    """A child, and the keys in which its parent is asked for it."""
+
+    block: Block
+    parent: bytes
+    key: bytes
+    parts: Sequence[str]
+
+
+class Relatives(ExitStack):
+    """The parent and deduplication id of each job that has one. Any thread may use it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._database, self._lock = self.enter_context(spill(SCHEMA, is_shared=True)), Lock()
+
+    def _run(self, query: str, *values: object) -> tuple[bytes, ...]:
+        # With a full disk the journal goes on without them; the exports report it.
+        with self._lock, suppress(sqlite3.Error):
+            return tuple(self._database.execute(query, values).fetchone() or ())
+        return ()
+
+    def note(self, db: int, key: bytes, fields: Mapping[str, str], children: Iterable[str]) -> None:
+        """Remember the relatives of a job that was read."""
+        if "parentKey" in fields or "deid" in fields:
+            names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
+            self._run(_NOTE, db, key, *names, clock.now_ms())
+        for child in children:  # it may end before it is read
+            self._run(_NOTE, db, to_bytes(child), key, None, clock.now_ms())
+
+    def load(self, lines: Iterable[bytes], began_ms: int) -> None:
+        """Remember the relatives in an export, and forget the jobs that were gone before it."""
+        for content in lines:
+            if b'"parentKey"' in content or b'"deid"' in content:
+                with suppress(BadLineError):  # a key that only looks like a job
+                    job = export_format.decode(content, "the export")
+                    if isinstance(job, JobLine):
+                        self.note(job.db or 0, queue_of(job).key(to_bytes(job.id)), job.fields, ())
+        self._run("DELETE FROM jobs WHERE time_ms < ?", began_ms)
+
+    def of(self, db: int, key: bytes) -> tuple[bytes, ...]:
+        """Return a job's parent key and deduplication id; each is empty if it has none."""
+        query = "SELECT parent, coalesce(deduplication, x'') FROM jobs WHERE db = ? AND key = ?"
+        return self._run(query, db, key) or (b"", b"")
+
+    def read(self, link: Link, readings: Readings, whole: Container[bytes]) -> None:
+        """Add to the blocks what parents say of their jobs, and the deduplication keys.
+
+        `whole` are the keys of the jobs that have just been read, with all their children.
+
+        Raises:
+            RefusedError: The user may not read a deduplication key.
+        """
+        children: list[_Asked] = []
+        keys: dict[tuple[Queue, bytes], bool] = {}
+        for queue, reading in readings.items():
+            block, base, retried = reading.block, queue.key(b""), set()
+            for event in reading.events:
+                if name := event.fields.get(b"deduplicationId"):
+                    keys[queue, name] = False
+                if event.fields.get(b"prev") in (b"completed", b"failed"):
+                    retried.add(event.job)
+            for change in reading.changes:
+                job = to_bytes(change.id)
+                parent, name = self.of(block.db, base + job)
+                if name and (change.added or change.state == "removed"):
+                    keys[queue, name] = keys.get((queue, name)) or change.state == "removed"
+                has_news = change.added or job in retried or change.state in ENDS
+                if parent and has_news and parent not in whole:
+                    parts = _LOOKED_IN.get("failed" if job in retried else change.state, _AWAITED)
+                    children.append(_Asked(block, parent, base + job, parts))
+        _read_parents(link, children)
+        _read_keys(link, readings, keys)
+
+
+def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
+    """Ask parents only about the children that have changed, since a flow can be wide."""
+    commands: list[Command] = []
+    for child in children:
+        keys = {part: child.parent + reader.MORE[part] for part in child.parts}
+        commands += [(_LOOKUPS[part], key, child.key) for part, key in keys.items()]
+    # Last, since a parent that has been deleted would seem to list no child.
+    parents = dict.fromkeys(child.parent for child in children)
+    commands += [("HMGET", parent, *_OF_PARENT) for parent in parents]
+    replies = budget.call_all(link, commands) if commands else ()
+    hashes = dict(zip(parents, replies[len(replies) - len(parents) :], strict=True))
+    remaining = iter(replies)
+    for child in children:
+        answers = dict(zip(child.parts, remaining, strict=False))
+        values = hashes[child.parent]
+        # The user may not read the parent's queue, or the server has no room to send a result.
+        if any(isinstance(answer, ErrorReply) for answer in answers.values()):
+            continue
+        is_awaited, outcomes = answers.get("dependencies") == 1, _texts(answers.items())
+        is_known = is_awaited or outcomes or len(answers) == len(_LOOKUPS)
+        if is_known and isinstance(values, tuple) and values[0] is not None:
+            fields = _texts(zip(_OF_PARENT, values, strict=True))
+            names = (to_text(child.parent), to_text(child.key))
+            child.block.children.append(Child(*names, fields, is_awaited, outcomes))
+
+
+def _texts(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
+    return {name: to_text(value) for name, value in pairs if isinstance(value, bytes)}
+
+
+def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes], bool]) -> None:
+    """Read deduplication keys, each given with whether a job that had it was removed."""
+    commands = [
+        (verb, queue.key(b"de:" + name)) for queue, name in keys for verb in ("GET", "PTTL")
+    ]
+    replies = iter(ask(link, commands))
+    for (queue, name), owner, ttl in zip(keys, replies, replies, strict=True):
+        if isinstance(owner, bytes):
+            readings[queue].block.keys[to_text(name)] = (to_text(owner), reader.expiry(ttl))
+        elif keys[queue, name]:  # otherwise an accident may have taken it
+            readings[queue].block.keys[to_text(name)] = ("", None)

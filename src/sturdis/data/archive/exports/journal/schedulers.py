@@ -1,0 +1,102 @@
+"""Reads schedulers again when one of their jobs has an event, or when their number changes."""
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from itertools import compress
+
+from sturdis.access.bullmq import reader
+from sturdis.access.redis.client import Link, ask_each
+from sturdis.data.archive.exports.journal.capture import Readings
+from sturdis.data.archive.exports.journal.segments import Scheduler
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.events import ENDS
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command
+
+
+class Schedulers:
+    """Remembers when each scheduler is due, which names its next job.
+
+    Every method raises `RefusedError` if the user may not read the schedulers.
+    """
+
+    def __init__(self) -> None:
+        self.due: dict[Queue, dict[bytes, int]] = {}
+        self._vanished: dict[tuple[Queue, bytes], int] = {}
+        """Those that are gone for no known reason. A later event may give it."""
+
+    def missing(self, link: Link, queue: Queue) -> set[bytes]:
+        """List a queue's schedulers, and return the known ones that it no longer has."""
+        (words,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
+        pairs = zip(words[::2], words[1::2], strict=True)
+        listed = {to_bytes(name): _due(score) for name, score in pairs}
+        # A known time stays until `read` has seen what became of the job that it names.
+        self.due[queue] = listed | self.due.get(queue, {})
+        return self.due[queue].keys() - listed
+
+    def read(
+        self, link: Link, readings: Readings, missing: Mapping[Queue, Collection[bytes]]
+    ) -> None:
+        """Add to the blocks the schedulers of their jobs, and those that are `missing`."""
+        changed: dict[tuple[Queue, bytes], dict[bytes, str]] = defaultdict(dict)
+        for queue, reading in readings.items():
+            changed |= {(queue, name): {} for name in missing.get(queue, ())}
+            for change in reading.changes:
+                if change.id.startswith("repeat:"):
+                    changed[queue, _scheduler_of(change)][to_bytes(change.id)] = change.state
+        jobs = {key: [*{*states, *self._next_jobs(*key)}] for key, states in changed.items()}
+        replies = ask_each(link, (_reads(*key, ids) for key, ids in jobs.items()))
+        for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
+            block, due_times = readings[queue].block, self.due.setdefault(queue, {})
+            if isinstance(score, bytes):
+                due_times[name] = _due(score.decode())
+                self._vanished.pop((queue, name), None)
+                fields = reader.to_fields(template)
+                block.schedulers.append(Scheduler(to_text(name), str(due_times[name]), fields))
+            else:
+                # A removal takes the scheduler's hash too, and takes its job only with an event.
+                # A flush, an obliterate or an eviction does otherwise.
+                has_ended = _has_ended(changed[queue, name], self._next_jobs(queue, name))
+                due = due_times.pop(name, None) or self._vanished.pop((queue, name), None)
+                if not due:
+                    continue
+                if template or not (any(exist) or has_ended):
+                    self._vanished[queue, name] = due
+                    continue
+                block.unscheduled.append(to_text(name))
+            kept = {*compress(jobs[queue, name], exist), *self._next_jobs(queue, name)}
+            block.superseded += (to_text(job) for job in jobs[queue, name] if job not in kept)
+
+    def _next_jobs(self, queue: Queue, name: bytes) -> Iterable[bytes]:
+        due = self.due.get(queue, {}).get(name) or self._vanished.get((queue, name))
+        return layout.next_job_ids(name, due) if due else ()
+
+
+def _reads(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> list[Command]:
+    """Return the commands for a scheduler. Its score is last, and shows that it existed so far."""
+    commands: list[Command] = [("EXISTS", queue.key(job)) for job in jobs]
+    template = queue.key(layout.SCHEDULED + name)
+    return [*commands, ("HGETALL", template), ("ZSCORE", queue.key("repeat"), name)]
+
+
+def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:
+    """Return whether the events of a scheduler's jobs show that it has no next job."""
+    is_last = "removed" in states.values() or any(job in states for job in next_jobs)
+    return is_last and ENDS.issuperset(states.values())
+
+
+def _due(score: str) -> int:
+    return 0 if score.endswith("inf") else int(float(score))
+
+
+def _scheduler_of(change: Change) -> bytes:
+    """Return a job's member in the `repeat` set. Legacy repeatable ids hold only a digest."""
+    fields = change.fields or {}
+    name = fields.get("rjk")
+    with suppress(ValueError, TypeError, KeyError):
+        name = name or json.loads(fields["opts"])["repeat"]["key"]
+    return to_bytes(name) if isinstance(name, str) else layout.scheduler_of(to_bytes(change.id))

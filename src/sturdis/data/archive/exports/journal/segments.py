@@ -1,0 +1,209 @@
+"""The stored format of the journal, the log of job changes between two exports.
+
+Each object is a segment: a header line, then blocks. See docs/archive-format.md#the-journal.
+
+Every function raises `ArchiveError` with the code `archive.store` if the store fails.
+"""
+
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.releases import BULL
+from sturdis.access.local import clock
+from sturdis.data.archive import layout
+from sturdis.data.archive.exports.records import parse_time
+from sturdis.data.archive.segments import AT_ONCE, SnapshotUpload, decompress
+from sturdis.data.archive.stores import key_periods
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import suppress_codes
+from sturdis.model import formats
+from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.queues import Queue
+
+VERSION = formats.FIRST
+
+FOLDER = "journal/"
+
+HEARTBEAT_SECONDS = 30.0
+"""Longest interval between segments while the server is up, so silence means a failure."""
+
+OVERDUE_MS = 100_000
+"""The age at which the journal is overdue: more than a heartbeat plus the slowest poll."""
+
+_NAME = re.compile(rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
+
+
+class Header(Struct):
+    """The first line of a segment."""
+
+    format: int = VERSION
+    previous: str = ""
+    """The name of the previous segment; empty in the first segment of an archiver's run."""
+    is_last: bool = False
+    """Whether the archiver stopped after this segment."""
+
+
+class Scheduler(Struct):
+    """A scheduler or repeatable, as in an export."""
+
+    id: str
+    next: str
+    fields: dict[str, str]
+
+
+class Child(Struct, omit_defaults=True):
+    """What a parent says about one of its children. Both are named by their keys."""
+
+    parent: str
+    key: str
+    parent_fields: dict[str, str]
+    """The parent's `timestamp`, and the fields that a child's end can set."""
+    is_awaited: bool = False
+    outcomes: dict[str, str] = {}
+    """The child's value in each of the parent's `layout.ENDED_CHILDREN` that lists it."""
+
+
+class Block(Struct, omit_defaults=True, gc=False):
+    """A segment line after the header: the next changes of one queue."""
+
+    prefix: str
+    queue: str
+    db: int
+    time_ms: int
+    """When the events were read."""
+    after: str = ""
+    cursor: str = ""
+    """The block covers event ids after `after`, up to `cursor`. Both are empty for Bull."""
+    gap: str = ""
+    """Why events are missing before this block, as in `follow.Batch`; empty if none are."""
+    is_blind: bool = False
+    """Whether the gap is longer than a read interval, so jobs may have run unseen in it."""
+    was_busy: bool = False
+    """Whether the queue was deleted right after a read in which its jobs moved."""
+    cleaned: int = 0
+    """Jobs that `Queue.clean` has removed; its event does not say which."""
+    changes: Sequence[Change] = ()
+    front: Sequence[str] = ()
+    """The waiting jobs that are next, in order, up to the last that is among `changes`."""
+    children: list[Child] = []
+    keys: dict[str, tuple[str, int | None]] = {}
+    """For some deduplication ids, the job that has it, or an empty id, and when that expires."""
+    schedulers: list[Scheduler] = []
+    unscheduled: list[str] = []
+    """Schedulers that were removed."""
+    superseded: list[str] = []
+    """Jobs that their schedulers have replaced, which leaves no event."""
+    evicted_after: str | None = None
+    """Set if the server has evicted keys, and may have taken jobs, after this event."""
+    major: int | None = None
+    """The BullMQ major version, as in an export. Set in every block of a Bull queue."""
+    settings: dict[str, str] | None = None
+    """The queue's `meta` hash, if it has changed."""
+    is_paused: bool | None = None
+    """Whether the events leave the queue paused; None if none paused or resumed it."""
+
+    @property
+    def name(self) -> Queue:
+        """The queue's name as in an export file, where database 0 is None."""
+        return Queue(self.prefix, self.queue, self.db or None)
+
+    @property
+    def is_of_bull(self) -> bool:
+        """Whether the queue is Bull's."""
+        return self.major == BULL
+
+
+class Segment(Struct, frozen=True):
+    """A segment that was read."""
+
+    name: str
+    time_ms: int
+    header: Header | None
+    """None if the segment is damaged or missing, or its encryption key was not given."""
+    blocks: Sequence[Block] = ()
+
+
+def name_of(time_ms: int, writer: str) -> str:
+    """Return the name of a segment; names sort by time."""
+    return f"{FOLDER}{layout.compact(time_ms)}-{writer}.jsonl.zst"
+
+
+def time_of(name: str) -> int | None:
+    """Return the time in a segment's name; None if the name is not a segment's."""
+    match = _NAME.fullmatch(name)
+    return parse_time(match[1]) if match else None
+
+
+def since(names: Iterable[str], time_ms: int) -> list[str]:
+    """Return the segment names in `names` from `time_ms` on, in order."""
+    first = FOLDER + layout.compact(time_ms)
+    return sorted(name for name in names if name >= first and _NAME.fullmatch(name))
+
+
+def stored_since(store: Store, time_ms: int) -> list[str]:
+    """List the store's segment names from `time_ms` on, in order."""
+    return since((name for name, _size in store.objects(FOLDER)), time_ms)
+
+
+def is_overdue(last_ms: int) -> bool:
+    """Return whether a running archiver would have stored a segment since `last_ms`."""
+    return clock.now_ms() > last_ms + OVERDUE_MS
+
+
+def has_stopped(store: Store, names: Iterable[str]) -> bool:
+    """Return whether every recent archiver has recorded its stop. A deployment overlaps two."""
+    ordered = since(names, 0)
+    if not ordered:
+        return False
+    recent = since(ordered, (time_of(ordered[-1]) or 0) - OVERDUE_MS)
+    last_by_writer = {name.rpartition("-")[2]: name for name in recent}
+    last_segments = read(store, [*last_by_writer.values()])
+    return all(segment.header and segment.header.is_last for segment in last_segments)
+
+
+def encode(value: Header | Block) -> bytes:
+    """Return a line of a segment."""
+    return formats.encode(value) + b"\n"
+
+
+def write(store: Store, name: str, header: Header, lines: Sequence[bytes]) -> None:
+    """Store a segment."""
+    store.create(name, b"".join(SnapshotUpload((encode(header), *lines))))
+
+
+def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
+    """Yield segments in order, prefetching a few to hide the store's latency.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+
+    def download(name: str) -> bytes:
+        return b"".join(store.read(name))
+
+    pool = ThreadPoolExecutor(AT_ONCE)
+    ahead: deque[tuple[str, Future[bytes]]] = deque()
+    try:
+        for name in names:
+            ahead.append((name, pool.submit(download, name)))
+            if len(ahead) > AT_ONCE:
+                yield _parse(*ahead.popleft())
+        while ahead:
+            yield _parse(*ahead.popleft())
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _parse(name: str, download: Future[bytes]) -> Segment:
+    time_ms = time_of(name) or 0
+    with suppress(ValueError), suppress_codes(*key_periods.UNREADABLE):
+        header_line, *block_lines = b"".join(decompress(name, (download.result(),))).splitlines()
+        formats.require_readable(name, header_line, VERSION)
+        blocks = [formats.decode(line, Block) for line in block_lines]
+        return Segment(name, time_ms, formats.decode(header_line, Header), blocks)
+    return Segment(name, time_ms, None)

@@ -1,0 +1,131 @@
+"""Stores the blocks of the journal as segments, from a thread of its own.
+
+The journal logs job changes between two exports. A block has some changes of one queue, and a
+segment is one object in the store.
+"""
+
+import secrets
+import time
+from collections.abc import Callable
+from threading import Condition, Thread
+
+from sturdis.access.local import clock
+from sturdis.data.archive import notices
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.journal.segments import Block, Header
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import SturdisError
+
+SEGMENT_SECONDS = 0.7
+"""Minimum interval between segments. With the read pause, the delay stays below a second."""
+
+MAX_BUFFER_BYTES = 8 << 20
+"""When the buffer is this full, reading pauses. As much again may be uploading."""
+
+RETRY_SECONDS = 2.0
+
+CLOSE_SECONDS = 3.0
+
+
+class Uploader:
+    """Buffers journal blocks and uploads them as segments.
+
+    Args:
+        store: The destination.
+        notify: Called when the store fails, and when it recovers.
+        after_ms: The newest object's time. New names sort after it, even if the clock steps back.
+    """
+
+    def __init__(
+        self, store: Store, notify: Callable[[notices.Notice], None], after_ms: int
+    ) -> None:
+        self._store, self._notify, self._last_ms = store, notify, after_ms
+        self._writer = secrets.token_hex(3)
+        self._changed = Condition()
+        self._lines: list[bytes] = []
+        self._size = 0
+        self._requested = self._stored = 0
+        """The number of `add` and `flush` calls, and how many of those have been stored."""
+        self._is_urgent = self._is_closing = False
+        self.stored_ms = 0
+        """When the last segment was stored."""
+        self.is_failing = False
+        self._thread = Thread(target=self._run, name="journal uploader", daemon=True)
+        self._thread.start()
+
+    def stamp(self, earliest_ms: int = 0) -> int:
+        """Return a time after that of every segment so far, and before that of the next."""
+        with self._changed:
+            self._last_ms = max(clock.now_ms(), self._last_ms + 1, earliest_ms)
+            return self._last_ms
+
+    def add(self, block: Block) -> None:
+        """Queue a block for upload. Blocks while the buffer is full."""
+        line = segments.encode(block)
+        with self._changed:
+            self._changed.wait_for(lambda: self._size < MAX_BUFFER_BYTES or self._is_closing)
+            self._lines.append(line)
+            self._size += len(line)
+            self._requested += 1
+            self._changed.notify_all()
+
+    def flush(self, seconds: float = 0.0) -> bool:
+        """Store a segment now, even an empty one; return whether that was done within `seconds`."""
+        with self._changed:
+            self._requested += 1
+            self._is_urgent, ticket = True, self._requested
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._stored >= ticket or self.is_failing, seconds)
+            return self._stored >= ticket
+
+    def is_alive(self) -> bool:
+        """Return whether its thread runs."""
+        return self._thread.is_alive()
+
+    def close(self) -> None:
+        """Upload the remaining blocks and stop. Waits at most `CLOSE_SECONDS`."""
+        with self._changed:
+            self._is_closing = True
+            self._changed.notify_all()
+        self._thread.join(CLOSE_SECONDS)
+
+    def _run(self) -> None:
+        previous, is_last = "", False
+        while not is_last:
+            with self._changed:
+                self._changed.wait_for(lambda: self._requested > self._stored or self._is_closing)
+                lines, ticket, is_last = self._lines, self._requested, self._is_closing
+                self._lines, self._size, self._is_urgent = [], 0, False
+                name = segments.name_of(self.stamp(), self._writer)
+                self._changed.notify_all()
+            began = time.monotonic()
+            if not self._write(name, Header(previous=previous, is_last=is_last), lines):
+                return
+            previous = name
+            del lines
+            with self._changed:
+                self._stored, self.stored_ms = ticket, clock.now_ms()
+                self._changed.notify_all()
+                self._changed.wait_for(self._is_due, began + SEGMENT_SECONDS - time.monotonic())
+
+    def _is_due(self) -> bool:
+        return self._is_urgent or self._is_closing or self._size >= MAX_BUFFER_BYTES
+
+    def _write(self, name: str, header: Header, lines: list[bytes]) -> bool:
+        began = time.monotonic()
+        while True:
+            try:
+                segments.write(self._store, name, header, lines)
+                break
+            except SturdisError as error:
+                if not self.is_failing:
+                    self.is_failing = True  # first, so that the metrics agree with the notice
+                    self._notify(notices.Interrupted(error.what, error.why))
+                with self._changed:
+                    self._changed.notify_all()
+                    if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
+                        return False
+        if self.is_failing:
+            self.is_failing = False
+            self._notify(notices.Recovered(time.monotonic() - began))
+        return True

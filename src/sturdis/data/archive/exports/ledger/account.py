@@ -1,0 +1,114 @@
+"""What the book knows about a queue as a whole; see book.py."""
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from sturdis.access.bullmq.releases import BULL
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.data.archive.exports.ledger.verdicts import PACED_READS, Gap, pace
+from sturdis.data.archive.exports.records import QueueState
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.queues import Queue
+
+
+@dataclass
+class Account:
+    """Per-queue state of the book: settings, event cursor, gaps and counters."""
+
+    number: int
+    name: Queue
+    exported: QueueState | None = None
+    """The queue's state in the export; None if it was created later."""
+    major: int = 0
+    settings: Mapping[str, str] = field(default_factory=dict)
+    is_paused: bool = False
+    last_id: int = 0
+    cursor: str = ""
+    """The last event that was applied."""
+    gaps: list[Gap] = field(default_factory=list)
+    cleaned: int = 0
+    passed: int = 0
+    """Jobs that were added and ended between two reads, and so have no row."""
+    late_ms: int = 0
+    """When a new job was last read too late to save its data; 0 if never."""
+    is_unchanged: bool = False
+    """Whether the queue is unchanged since the export. Its jobs are then not loaded."""
+    adopted: set[int] = field(default_factory=set)
+    """The `export_ms` of earlier losses whose restored jobs were added to the book."""
+    present_schedulers: set[bytes] = field(default_factory=set)
+    unscheduled: set[str] = field(default_factory=set)
+    has_evictions: bool = False
+    """Whether the server has evicted any keys since the export."""
+    evicted_after: str | None = None
+    """The last event before keys were first seen to be evicted."""
+    read_ms: int = 0
+    """When the journal last read changes of its jobs; 0 if it has not."""
+    newest_id: int = 0
+    """In Bull, the id that was generated last, as far as the journal shows."""
+    ends: int = 0
+    """How many jobs the journal has seen end."""
+    ends_by_read: deque[int] = field(default_factory=lambda: deque(maxlen=PACED_READS))
+    """The jobs that ended in each of the last reads that saw a worker."""
+    pace: int = 0
+    """How many jobs can have ended by the next read. Those that were just added always can."""
+
+    @property
+    def is_bull(self) -> bool:
+        """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
+        return self.major == BULL and not self.cursor
+
+    @property
+    def created_ms(self) -> float:
+        """When the exported queue got its first job; 0 if unknown, and infinite for a newer one."""
+        return float("inf") if self.exported is None else self.exported.progress.created_ms
+
+    @property
+    def was_reset(self) -> bool:
+        """Whether the queue was deleted since the export."""
+        return any(gap.kind == "reset" for gap in self.gaps)
+
+    def note_settings(self, block: Block) -> None:
+        """Apply a block's BullMQ version, queue settings and pause state."""
+        if block.major is not None:
+            self.major = block.major
+        # Keep the settings from before it.
+        had_accident = any(gap.took_jobs for gap in self.gaps)
+        if block.settings is not None and not (had_accident and self.settings):
+            if not self.settings:  # later, events tell it sooner
+                self.is_paused = "paused" in block.settings
+            self.settings = block.settings
+        if self.evicted_after is None:
+            self.evicted_after = block.evicted_after
+        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
+        if block.is_paused is not None and is_newer and not had_accident:
+            self.is_paused = block.is_paused
+
+    def repeated_in(self, block: Block) -> set[str]:
+        """Return the events of a block that another archiver's blocks have covered already.
+
+        If that one saw a job complete at once, the job has no row, and must not get one now.
+        """
+        if block.gap or self.gaps or order(block.after) >= order(self.cursor):
+            return set()
+        exported = order(self.exported.before.last_event if self.exported else "")
+        events = (change.event for change in block.changes)
+        return {event for event in events if exported < order(event) <= order(self.cursor)}
+
+    def note_read(self, block: Block) -> None:
+        """Count what a block shows of the queue's producers and workers."""
+        if block.gap == "reset":
+            self.ends_by_read.clear()
+        if not block.changes:
+            return
+        self.read_ms = max(self.read_ms, block.time_ms)
+        states = [change.state for change in block.changes]
+        ends = states.count("completed") + states.count("failed")
+        self.ends += ends
+        if is_worked := bool(ends) or "active" in states:
+            self.ends_by_read.append(ends)
+        added = sum(bool(change.added) for change in block.changes)
+        self.pace = added + pace(self.ends_by_read, is_worked=is_worked)
+        if block.is_of_bull:
+            ids = (int(change.id) for change in block.changes if change.id.isdecimal())
+            self.newest_id = max((0 if block.gap == "reset" else self.newest_id, *ids))

@@ -1,0 +1,557 @@
+"""An SQLite table of the jobs in an export and those added since, with their latest states.
+
+It is on disk, so that memory does not grow with the queues.
+
+The table is called the book. It is updated from the journal, the log of job changes since the
+export. A gap is a stretch of missed events. Marks are a restore's notes of the jobs it put back.
+"""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from msgspec.structs import asdict, replace
+
+from sturdis.access.bullmq import export_format, rules
+from sturdis.access.bullmq.export_format import (
+    ORPHANED,
+    WHOLE,
+    WHOLE_FORMAT,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+)
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.data.archive.exports.journal.segments import Block, Child, Segment
+from sturdis.data.archive.exports.ledger import unread
+from sturdis.data.archive.exports.ledger.account import Account
+from sturdis.data.archive.exports.ledger.verdicts import Gap
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.losses import saved_id, scheduler_of
+from sturdis.model import formats
+from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.events import ENDS, order
+from sturdis.model.bullmq.layout import ENDED_CHILDREN, next_job_ids
+from sturdis.model.bullmq.queues import FINISHED, PAUSE_FIELD, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+
+SCHEMA = """
+CREATE TABLE jobs (
+    serial INTEGER PRIMARY KEY, queue, id, timestamp, line, scheduler, is_parent,
+    state, detail DEFAULT '', event DEFAULT '', step DEFAULT 0, is_exported DEFAULT 0,
+    is_early DEFAULT 1, is_removed DEFAULT 0, is_displaced DEFAULT 0, presence DEFAULT '',
+    mark DEFAULT '', is_stray DEFAULT 0, place, rank
+);
+CREATE INDEX ids ON jobs (queue, id);
+CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
+CREATE TABLE children (db, parent, child, content, PRIMARY KEY (db, parent, child));
+CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
+"""
+"""The columns of `jobs` that need explaining:
+
+- `step`: a counter that orders changes and gaps.
+- `is_early`: the job existed before the server or the later export was read.
+- `is_displaced`: another job has taken its id.
+- `mark`: what a restore did with it, "restored" or "replaced".
+- `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
+- `place`: as in `Change`.
+- `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
+
+`children` has what parents have said of single children since they were last read whole.
+"""
+
+SUPERSEDED = "superseded"
+"""The state of a scheduler's delayed job that an upsert has replaced, which leaves no event."""
+
+OVER = (*FINISHED, ORPHANED, SUPERSEDED)
+"""States in which a job is not expected to run."""
+
+_CURRENT = """
+SELECT serial, timestamp, event, step, is_exported, state FROM jobs
+WHERE queue = ? AND id = ? AND NOT is_displaced
+"""
+
+
+class NotUnchangedError(Exception):
+    """A queue that seemed unchanged has journal events, which a rollback may have undone."""
+
+
+class _IdOwner(NamedTuple):
+    """The job that currently owns an id, as `_CURRENT` selects it."""
+
+    serial: int
+    timestamp: bytes | None
+    event: str
+    step: int
+    is_exported: bool
+    state: str
+
+
+class Book:
+    """The jobs of an export, updated by replaying the journal.
+
+    Args:
+        database: An SQLite database with `SCHEMA`.
+        base: The export's record.
+        only_db: Limits the book to the queues of one database.
+    """
+
+    def __init__(
+        self, database: sqlite3.Connection, base: Record, only_db: int | None = None
+    ) -> None:
+        self._only_db = only_db
+        self._run, self._run_many, self.base = database.execute, database.executemany, base
+        self.accounts: dict[Queue, Account] = {}
+        self.file = f"{base.time_ms:x}"
+        """The file id that a restore writes into its marks for jobs from this book."""
+        self.step = 0
+        self.segments: set[str] = set()
+        for state in (state for state in base.queues if self._covers(state.name)):
+            account = self.account(state.name)
+            account.exported, account.cursor = state, state.before.last_event
+            account.newest_id = state.before.last_id
+        self._with_open_loss = {
+            name for loss in base.losses for name in loss.queues if name not in loss.back
+        }
+        self.lag_ms = 0
+        """How long the oldest Bull change in the last segment waited to be stored."""
+
+    @property
+    def changed(self) -> dict[Queue, Account]:
+        """The accounts that have jobs in the book."""
+        return {
+            name: account for name, account in self.accounts.items() if not account.is_unchanged
+        }
+
+    def _covers(self, name: Queue) -> bool:
+        return self._only_db in (None, name.db or 0)
+
+    def account(self, name: Queue) -> Account:
+        """Return a queue's account, creating it if needed."""
+        if name not in self.accounts:
+            self.accounts[name] = Account(len(self.accounts), name)
+        return self.accounts[name]
+
+    def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
+        """Load the lines of an export, each given as a pair of decoded and raw line."""
+        for line, content in lines:
+            name, self.file = queue_of(line), line.file
+            if not self._covers(name) or (account := self.account(name)).is_unchanged:
+                continue
+            if isinstance(line, JobLine):
+                job = to_bytes(line.id)
+                self._run(
+                    "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
+                    " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                    (
+                        account.number, job, to_bytes(line.fields["timestamp"]), content,
+                        scheduler_of(job) or None, bool(line.dependencies), line.state,
+                        account.cursor, is_exported, line.rank,
+                    ),
+                )  # fmt: skip
+                continue
+            if isinstance(line, QueueLine):
+                account.major, account.last_id = line.major, line.last_id
+                account.settings, account.is_paused = line.settings, line.is_paused
+            # A deduplication key without an expiry returns with its job.
+            elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
+                self._put_other(account, line, content)
+
+    def _put_other(self, account: Account, line: QueuePart, content: bytes = b"") -> None:
+        name = to_bytes(getattr(line, "id", "") or getattr(line, "key", ""))
+        row = (account.number, line.kind, name, content or export_format.encode(line))
+        self._run("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
+
+    def replay(self, segment: Segment, *, is_early: bool = True) -> None:
+        """Apply a segment of the journal."""
+        header = segment.header
+        is_linked = header is not None and (
+            not self.segments or not header.previous or header.previous in self.segments
+        )
+        self.segments.add(segment.name)
+        if not is_linked:  # for BullMQ, the cursors show what is missing
+            for account in self.accounts.values():
+                if account.is_bull:
+                    self.note_gap(account, "unsubscribed", segment.time_ms)
+        self.lag_ms = 0
+        for block in (block for block in segment.blocks if self._covers(block.name)):
+            self.apply(block, is_early=is_early)
+            if block.changes and block.is_of_bull:
+                self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
+
+    def note_gap(
+        self, account: Account, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
+    ) -> None:
+        """Record that events are missing at this point; see `Gap`."""
+        self.step += 1
+        account.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
+
+    def apply(self, block: Block, *, is_early: bool = True) -> None:
+        """Apply the next changes of a queue. Those that were applied before have no effect."""
+        account = self.account(block.name)
+        if account.is_unchanged:
+            if block.gap or order(block.cursor) > order(account.cursor):
+                raise NotUnchangedError
+            return
+        account.note_settings(block)
+        repeated = account.repeated_in(block)
+        if order(block.after) > order(account.cursor):
+            self.note_gap(account, "trimmed", block.time_ms)
+        if block.gap:
+            pace = account.pace if block.was_busy else 0
+            self.note_gap(account, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
+        if block.gap or block.is_of_bull or order(block.cursor) > order(account.cursor):
+            account.note_read(block)
+            account.cursor = block.cursor
+            account.cleaned += block.cleaned
+        for change in self._without_passed(account, block.changes):
+            if change.event not in repeated or self._has_row(account, change):
+                self._change(account, change, is_early=is_early)
+        account.late_ms = _late_ms(block, self.base.journal_ms) or account.late_ms
+        self._apply_reads(account, block)
+
+    def _without_passed(self, account: Account, changes: Sequence[Change]) -> Sequence[Change]:
+        """Count the jobs that were added and completed at once. One query serves them all."""
+        passed = {change.id for change in changes if _has_passed(change)}
+        passed.difference_update(change.id for change in changes if not _has_passed(change))
+        ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passed)
+        with_rows = self.select(account, "id", f"id IN ({ids})") if passed else ()
+        passed.difference_update(to_text(job) for (job,) in with_rows)
+        account.passed += len(passed)
+        return [change for change in changes if change.id not in passed]
+
+    def _has_row(self, account: Account, change: Change) -> bool:
+        return bool(self._run(_CURRENT, (account.number, to_bytes(change.id))).fetchone())
+
+    def _apply_reads(self, account: Account, block: Block) -> None:
+        """Apply what was read besides the jobs."""
+        common = self._line_fields(account)
+        self.step += len(block.front)
+        ranked = enumerate(map(to_bytes, block.front), start=-self.step)
+        query = "UPDATE jobs SET rank = ? WHERE queue = ? AND id = ? AND NOT is_displaced"
+        self._run_many(query, [(rank, account.number, job) for rank, job in ranked])
+        for child in block.children:
+            row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
+            self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
+        for name, (owner, expires) in block.keys.items():
+            query = "DELETE FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
+            self._run(query, (account.number, to_bytes(f"de:{name}")))
+            if expires:
+                key = KeyLine(
+                    kind="key", key=f"de:{name}", values=[owner], expires=expires, **common
+                )
+                self._put_other(account, key)
+        for scheduler in block.schedulers:
+            account.unscheduled.discard(scheduler.id)
+            self._put_other(account, SchedulerLine(kind="scheduler", **common, **asdict(scheduler)))
+        account.unscheduled.update(block.unscheduled)
+        for job in block.superseded:
+            self._supersede(account, "id = ? AND NOT is_removed", to_bytes(job))
+
+    def _supersede(self, account: Account, condition: str, *values: object) -> None:
+        condition += f" AND state NOT IN {OVER} AND step > ?"
+        self.update(
+            account, "state = ?", condition, SUPERSEDED, *values, self._last_accident(account)
+        )
+
+    def _line_fields(self, account: Account) -> dict[str, Any]:
+        name = account.name
+        place = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
+        return {"format": WHOLE_FORMAT, **place, "file": self.file, "reason": WHOLE}
+
+    def _change(self, account: Account, change: Change, *, is_early: bool) -> None:
+        self.step += 1
+        job = to_bytes(change.id)
+        row = self._run(_CURRENT, (account.number, job)).fetchone()
+        if not change.added:
+            row = self._reclaimed(account, job, change) or row or self._restored_under(account, job)
+        if row is not None:
+            owner = _IdOwner._make(row)
+            if order(change.event) <= order(owner.event):
+                return
+            is_restored = owner.state == "completed" and self._may_be_restored(account, change)
+            if not (is_restored or _is_new_job(account, change, owner)):
+                self._move(account, owner.serial, change, owner.timestamp)
+                return
+            self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
+            self._supersede(account, "serial = ? AND scheduler IS NOT NULL", owner.serial)
+        if self._may_be_restored(account, change):
+            self._insert(account, change, is_early=is_early)
+            self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
+        elif change.state == "completed" and change.id.isdecimal():
+            account.passed += 1  # other ids may be those of children, whose results are needed
+        elif change.added or change.state not in ENDS:
+            self._insert(account, change, is_early=is_early)
+
+    def _may_be_restored(self, account: Account, change: Change) -> bool:
+        """Return whether a change to an unknown job can only come from a restore."""
+        if change.added or change.state == "removed" or account.name not in self._with_open_loss:
+            return False
+        if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
+            return True  # `ID-TIMESTAMP`, or a custom id: neither is given to other work
+        exported = account.exported.progress.last_event if account.exported else ""
+        since = exported or f"{self.base.time_ms + self.base.took_ms}-0"
+        is_later = order(change.event) > order(since)
+        return is_later and not any(gap.is_blind for gap in account.gaps)
+
+    def _reclaimed(self, account: Account, job: bytes, change: Change) -> Any:
+        """Return the row of a lost job that was restored under its original id, or None.
+
+        A newer job had that id, and has completed since. So further events are the lost job's.
+        """
+        if not account.gaps or change.state == "removed":
+            return None
+        rows = self.select(
+            account, "serial, state, event, is_displaced, is_removed", "id = ? ORDER BY serial", job
+        ).fetchall()
+        lost = None
+        for serial, state, event, is_displaced, is_removed in rows:
+            if order(change.event) <= order(event) or not (is_displaced or state == "completed"):
+                return None
+            if is_displaced and not is_removed and state not in OVER:
+                lost = serial
+        if lost is None:
+            return None
+        self.update(account, "is_displaced = serial != ?", "id = ?", lost, job)
+        return self._run(_CURRENT, (account.number, job)).fetchone()
+
+    def _restored_under(self, account: Account, job: bytes) -> Any:
+        """Return the row of a job that a restore renamed to this `ID-TIMESTAMP`, or None."""
+        former, _dash, timestamp = job.rpartition(b"-")
+        if not (former and timestamp.isdigit()):
+            return None
+        query = _CURRENT.replace("NOT is_displaced", "timestamp = ?")
+        return self._run(query, (account.number, former, timestamp)).fetchone()
+
+    def _insert(self, account: Account, change: Change, *, is_early: bool) -> None:
+        job = to_bytes(change.id)
+        scheduler = scheduler_of(job) if change.added else b""
+        if scheduler and change.place is None and change.state in ("waiting", "delayed"):
+            # It was not read, so nothing says which job it has replaced.
+            self._supersede(account, "scheduler = ? AND state = 'delayed'", scheduler)
+        columns = "queue, id, scheduler, state, step, is_early"
+        query = f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?)"  # noqa: S608
+        row = (account.number, job, scheduler or None, "waiting", self.step, is_early)
+        self._move(account, self._run(query, row).lastrowid or 0, change, None)
+
+    @staticmethod
+    def _last_accident(account: Account) -> int:
+        return max((gap.step for gap in account.gaps if gap.took_jobs), default=-1)
+
+    def _move(self, account: Account, serial: int, change: Change, timestamp: bytes | None) -> None:
+        if change.state == "removed":
+            query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
+            self._run(query, (change.event, serial))
+            return
+        fields, parts = change.fields or {}, change.parts or {}
+        # A read that came after an accident may have found another job under this id.
+        is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
+        place = change.place if is_read else None
+        self._run(
+            "UPDATE jobs SET state = ?, detail = ?, event = ?, step = ?, is_removed = 0, place = ?,"
+            " rank = NULL WHERE serial = ?",
+            (change.state, to_bytes(change.detail), change.event, self.step, place, serial),
+        )
+        if not is_read:
+            return
+        content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
+        line = JobLine(
+            state="waiting", place="", major=account.major, **self._line_fields(account), **content
+        )
+        query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
+        values = (
+            to_bytes(fields["timestamp"]),
+            export_format.encode(line),
+            bool(line.dependencies),
+        )
+        self._run(query, (*values, serial))
+        query = "DELETE FROM children WHERE db = ? AND parent = ?"
+        self._run(query, (account.name.db or 0, account.name.key(to_bytes(change.id))))
+
+    def see(
+        self, account: Account, job: bytes, timestamp: bytes, *, is_placed: bool = True
+    ) -> None:
+        """Mark a job as present. `is_placed` is False if its hash is in no state's list or set."""
+        if scheduler := scheduler_of(job):
+            account.present_schedulers.add(scheduler)
+        saved = saved_id(job, int(timestamp)) if timestamp.isdigit() else job
+        self._run(
+            "UPDATE jobs SET presence = ?1 WHERE queue = ?2 AND id IN (?3, ?4)"
+            " AND (timestamp = ?5 OR (timestamp IS NULL AND NOT is_displaced))",
+            ("present" if is_placed else "unplaced", account.number, job, saved, timestamp),
+        )
+        self._run(
+            "UPDATE jobs SET is_displaced = 1 WHERE queue = ? AND id = ? AND timestamp != ?"
+            " AND is_early",
+            (account.number, job, timestamp),
+        )
+
+    def see_marks(self, account: Account, marks: Mapping[tuple[bytes, bytes], str]) -> None:
+        """Record what restores have done with jobs, by id and timestamp."""
+        query = "UPDATE jobs SET mark = ? WHERE queue = ? AND id = ? AND timestamp = ?"
+        self._run_many(query, [(mark, account.number, *job) for job, mark in marks.items()])
+
+    def select(self, account: Account, columns: str, condition: str, *values: object) -> Any:
+        """Return a cursor over the jobs of a queue; columns and condition are SQL."""
+        query = f"SELECT {columns} FROM jobs WHERE queue = ? AND {condition}"  # noqa: S608
+        return self._run(query, (account.number, *values))
+
+    def update(self, account: Account, changes: str, condition: str, *values: object) -> None:
+        """Change jobs of a queue; changes and condition are SQL."""
+        query = f"UPDATE jobs SET {changes} WHERE queue = {account.number} AND {condition}"  # noqa: S608
+        self._run(query, values)
+
+    def count_completed(self, account: Account) -> int:
+        """Return how many jobs of the export have completed since, and are gone."""
+        condition = "is_exported AND step AND state = 'completed' AND presence = ''"
+        return int(self.select(account, "count(*)", condition).fetchone()[0])
+
+    def has_absent(self, account: Account, condition: str = "1") -> bool:
+        """Return whether an unfinished job is missing that meets a condition in SQL."""
+        is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
+        return bool(self.select(account, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
+
+    def other_lines(self, account: Account, *, is_removal: bool) -> Iterator[QueuePart]:
+        """Yield a queue's schedulers, keys and settings, in the order of an export.
+
+        A scheduler whose next job was removed counts as removed too, and needs `is_removal`.
+        """
+        is_removed = "id = ? AND is_removed AND NOT is_displaced"
+        query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
+        for (content,) in self._run(query, (account.number,)).fetchall():
+            line = export_format.decode(content, "the export")
+            if isinstance(line, SchedulerLine) and not is_removal:
+                ids = next_job_ids(to_bytes(line.id), int(float(line.next)))
+                if line.id in account.unscheduled or any(
+                    self.select(account, "1", is_removed, job).fetchone() for job in ids
+                ):
+                    continue
+            if isinstance(line, QueuePart):
+                yield line
+        settings = dict(account.settings)
+        if not account.is_paused:
+            settings.pop("paused", None)
+            settings.pop(PAUSE_FIELD, None)
+        elif not account.is_bull:
+            settings["paused"] = "1"
+        yield QueueLine(
+            kind="queue", major=account.major, settings=settings, is_paused=account.is_paused,
+            last_id=account.last_id, **self._line_fields(account),
+        )  # fmt: skip
+
+    def keep_schedulers_going(self, account: Account) -> None:
+        """Bring back the last job of schedulers that an accident took before they were read again.
+
+        Such a scheduler is saved with the time of that job, and only it makes the scheduler go on.
+        """
+        condition = f"""
+            id = ? AND state IN {("completed", SUPERSEDED)} AND presence = '' AND mark = ''
+            AND NOT is_displaced AND step < ? AND serial < (
+                SELECT max(serial) FROM jobs AS next
+                WHERE next.queue = jobs.queue AND next.scheduler = jobs.scheduler
+            )
+        """  # noqa: S608
+        changes = "state = 'delayed', place = NULL, detail = ?"
+        for line in self.other_lines(account, is_removal=False):
+            if isinstance(line, SchedulerLine):
+                due, accident = int(float(line.next)), self._last_accident(account)
+                for job in next_job_ids(to_bytes(line.id), due):
+                    self.update(account, changes, condition, b"%d" % due, job, accident)
+
+    def job(self, account: Account, serial: int) -> JobLine | None:
+        """Return a job in its last known state; None if its data was never read."""
+        columns = "line, state, detail, event, step, place"
+        content, state, detail, event, step, place = self.select(
+            account, columns, "serial = ?", serial
+        ).fetchone()
+        job = content and export_format.decode(content, "the journal")
+        if not isinstance(job, JobLine):
+            return None
+        if place is not None:
+            job = replace(job, state=state, place=place)
+        elif step:
+            job = unread.moved(job, state, to_text(detail), order(event)[0], step)
+        job = self._with_expiry(account, self._with_children(account, job))
+        return rules.with_results(job, dict(self._results(account, job)))
+
+    def _with_children(self, account: Account, parent: JobLine) -> JobLine:
+        """Return a job with what it has said of single children since it was read."""
+        query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
+        rows = self._run(query, (account.name.db or 0, account.name.key(to_bytes(parent.id))))
+        if not (children := [formats.decode(content, Child) for (content,) in rows]):
+            return parent
+        fields, awaited = dict(parent.fields), dict.fromkeys(parent.dependencies, "")
+        ended: dict[str, dict[str, str]] = {}
+        for part in ENDED_CHILDREN:
+            words = getattr(parent, part)
+            ended[part] = dict(zip(words[::2], words[1::2], strict=True))
+        for child in children:
+            if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
+                continue
+            fields |= child.parent_fields
+            for listed in (awaited, *ended.values()):
+                listed.pop(child.key, None)
+            if child.is_awaited:
+                awaited[child.key] = ""
+            for part, value in child.outcomes.items():
+                ended[part][child.key] = value
+        flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
+        return replace(parent, fields=fields, dependencies=[*awaited], **flat)
+
+    def _with_expiry(self, account: Account, job: JobLine) -> JobLine:
+        """Return a job with the expiry of its deduplication key, which duplicates can extend."""
+        if not job.deduplication:
+            return job
+        name, _expires, *next_job = job.deduplication
+        query = "SELECT line FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
+        for (content,) in self._run(query, (account.number, to_bytes(f"de:{name}"))).fetchall():
+            key = export_format.decode(content, "the journal")
+            if isinstance(key, KeyLine) and key.values[0] == job.id:
+                return replace(job, deduplication=[name, str(key.expires), *next_job])
+        return job
+
+    def _results(self, account: Account, parent: JobLine) -> Iterator[tuple[str, str]]:
+        """Yield the awaited children that completed unread, with their return values."""
+        if not parent.dependencies:
+            return
+        for child_account in self.accounts.values():
+            if child_account.name.db != account.name.db:
+                continue
+            base = child_account.name.key("")
+            for child in parent.dependencies:
+                if child.startswith(base):
+                    job = to_bytes(child.removeprefix(base))
+                    columns = "state = 'completed' AND step, detail"
+                    rows = self.select(child_account, columns, "id = ?", job).fetchall()
+                    if rows and all(has_completed for has_completed, _value in rows):
+                        yield child, to_text(rows[-1][1])
+
+
+def _has_passed(change: Change) -> bool:
+    return change.state == "completed" and bool(change.added) and change.id.isdecimal()
+
+
+def _late_ms(block: Block, window_ms: int) -> int:
+    """Return the block's time if it read a new job too late to get its data, else 0."""
+    for change in block.changes:
+        is_unread = change.added and not change.fields and change.state not in ENDS
+        if is_unread and block.time_ms - order(change.added)[0] > window_ms:
+            return block.time_ms
+    return 0
+
+
+def _is_new_job(account: Account, change: Change, owner: _IdOwner) -> bool:
+    """Return whether a change belongs to a new job that reuses the id of `owner`."""
+    if not change.added:
+        return False
+    if change.fields and owner.timestamp:
+        return to_bytes(change.fields["timestamp"]) != owner.timestamp
+    if account.is_bull:  # Bull also publishes promoted and retried jobs as added
+        return any(gap.took_jobs and gap.step > owner.step for gap in account.gaps)
+    last = owner.event
+    if owner.is_exported and account.exported:  # it may have been added while the export ran
+        last = max(last, account.exported.progress.last_event, key=order)
+    return order(change.added) > order(last)

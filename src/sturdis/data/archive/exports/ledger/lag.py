@@ -1,0 +1,96 @@
+"""Measures what an accident would take now, by comparing the stored journal with the server.
+
+The book is the table of jobs that the backup knows, and an account is one queue's part of it; see
+book.py. A gap is a stretch of missed events.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.data.archive.exports.ledger.account import Account
+from sturdis.data.archive.exports.ledger.book import OVER, Book
+from sturdis.data.archive.exports.records import QueueState, Record
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.queues import Queue, unfinished
+
+Cause = Literal["unread", "no_events", "gap", "no_data", "unannounced", "new"]
+
+REASONS: dict[Cause, str] = {
+    "unread": "its latest events are not stored",
+    "no_events": "it keeps no events, so only exports save it",
+    "gap": "its journal has a gap, which the next export closes",
+    "no_data": "the data of some jobs was not read",
+    "unannounced": "it has jobs that came without an event",
+    "new": "the archiver has not found it yet",
+}
+
+
+class Lag(Struct, frozen=True):
+    """A queue that has changes which are not stored."""
+
+    queue: Queue
+    since_ms: int
+    """All that happened before this time is stored."""
+    cause: Cause
+    is_late: bool = False
+    """Whether a working archiver would have stored them by now."""
+
+
+class Coverage(Struct, frozen=True):
+    """How much of the server's queues is stored."""
+
+    compared_ms: int = 0
+    """What the `queues` had at this time is stored, except for the `lags`; 0 if not compared."""
+    queues: Collection[Queue] = ()
+    lags: Sequence[Lag] = ()
+
+    @property
+    def stored_until_ms(self) -> int:
+        """All jobs that were added before this time are stored."""
+        return min((self.compared_ms, *(lag.since_ms for lag in self.lags)))
+
+
+def of_journal(account: Account, base: Record, server: QueueState, time_ms: int) -> Lag | None:
+    """Return how far a queue's journal is behind the state that the server had at a time."""
+    progress, read_ms = server.progress, account.read_ms or base.time_ms
+    has_events = bool(progress.first_event) or account.is_bull
+    if account.is_bull:  # it keeps no events, but counts every job that is added
+        is_behind = progress.last_id != account.newest_id and read_ms < time_ms
+    else:
+        is_behind = order(account.cursor) < order(progress.last_event)
+    has_gap = any(gap.is_blind for gap in account.gaps)
+    if not (is_behind or has_gap):
+        return None
+    if not has_events:
+        return Lag(account.name, base.time_ms, "no_events")
+    # Bull's counter also rises for a duplicate, which nothing announces.
+    is_late = is_behind and base.is_journaled and not account.is_bull
+    if has_gap:
+        return Lag(account.name, base.time_ms, "gap", is_late)
+    return Lag(account.name, read_ms, "unread", is_late)
+
+
+def of_jobs(book: Book, account: Account, step: int, idle: QueueState | None) -> Lag | None:
+    """Return a lag if the server has unfinished jobs whose data the store lacks.
+
+    Args:
+        book: Has caught up with the server's events.
+        account: The queue.
+        step: The book's step at the end of the stored journal.
+        idle: The queue's state, if it has not changed during the comparison.
+    """
+    is_open = f"NOT is_removed AND state NOT IN {OVER}"
+    has_no_data = f"{is_open} AND line IS NULL AND presence = 'present' AND step <= ? LIMIT 1"
+    if book.select(account, "1", has_no_data, step).fetchone():
+        return Lag(account.name, book.base.time_ms, "no_data")
+    (in_book,) = book.select(account, "count(*)", is_open).fetchone()
+    if idle and unfinished(idle.counts) > in_book:
+        return Lag(account.name, book.base.time_ms, "unannounced")
+    return None
+
+
+def of_new_queue(server: QueueState, base: Record) -> Lag:
+    """Return the lag of a queue that is neither in the last export nor in its journal."""
+    return Lag(server.name, max(base.time_ms, server.progress.created_ms), "new")

@@ -1,0 +1,70 @@
+"""Folds the changes of jobs that complete soon, as if one read had seen them all.
+
+Most jobs of a busy queue do, and a row for each would take most of the time of a comparison.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator
+
+from sturdis.data.archive.exports.journal.segments import Block, Segment
+from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.queues import Queue
+
+MAX_CHANGES, MAX_SEGMENTS = 10_000, 4
+"""How much is held back. Changes with a job's data take memory."""
+
+_DROPPED = ""
+"""The state of a change that a later one includes."""
+
+_Open = dict[str, list[Change]]
+"""The changes of each new job that has not completed, by its id."""
+
+
+def folded(segments: Iterable[Segment]) -> Iterator[Segment]:
+    """Yield segments without the earlier changes of the jobs that complete in the next ones."""
+    held: deque[Segment] = deque()
+    changes = 0
+    open_jobs: dict[Queue, _Open] = defaultdict(dict)
+    for segment in segments:
+        if segment.header is None:
+            open_jobs.clear()
+        for block in segment.blocks:
+            _fold(block, open_jobs[block.name])
+        held.append(segment)
+        changes += _count(segment)
+        while changes > MAX_CHANGES or len(held) > MAX_SEGMENTS:
+            changes -= _count(held[0])
+            yield _released(held.popleft(), open_jobs)
+    while held:
+        yield _released(held.popleft(), open_jobs)
+
+
+def _count(segment: Segment) -> int:
+    return sum(len(block.changes) for block in segment.blocks)
+
+
+def _fold(block: Block, open_jobs: _Open) -> None:
+    if block.gap or block.is_of_bull:  # an id may now be another job's
+        open_jobs.clear()
+    for change in () if block.is_of_bull else block.changes:
+        if change.added:
+            open_jobs.pop(change.id, None)
+            is_child = not change.id.isdecimal() or "parentKey" in (change.fields or ())
+            if change.state != "completed" and not is_child:  # a parent needs its child's result
+                open_jobs[change.id] = [change]
+        elif change.id in open_jobs:
+            open_jobs[change.id].append(change)
+            if change.state == "completed":
+                first, *between, _last = open_jobs.pop(change.id)
+                change.added = first.added
+                for earlier in (first, *between):
+                    earlier.state = _DROPPED
+
+
+def _released(segment: Segment, open_jobs: dict[Queue, _Open]) -> Segment:
+    for block in segment.blocks:
+        block.changes = [change for change in block.changes if change.state != _DROPPED]
+        of_queue = open_jobs[block.name]
+        for change in block.changes:
+            of_queue.pop(change.id, None)
+    return segment

@@ -1,0 +1,92 @@
+"""Handles jobs that were restored, and then lost again before any export had them.
+
+A restore emits no event, and the second accident erases the restore's marks. Without this, the
+first loss would seem open, and restoring it again would repeat the jobs that have run since.
+
+An accident is a deletion of jobs. The book is the table of jobs that the backup knows; see book.py.
+"""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import JobLine, QueuePart
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.data.archive.exports import retention, storage
+from sturdis.data.archive.exports.ledger.account import Account
+from sturdis.data.archive.exports.ledger.book import OVER, Book
+from sturdis.data.archive.exports.records import Loss, QueueState
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+
+
+def adopt(store: Store, book: Book, now: Mapping[Queue, QueueState]) -> None:
+    """Add the restored jobs of open losses to the book, if their queue had another accident.
+
+    This comes after all events, and before the jobs that are present are marked.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    for loss in book.base.losses:
+        for name in {*loss.queues}.difference(loss.back) if loss.noticed_ms else ():
+            account = book.changed.get(name)
+            if account is None or not _had_accident(account, now.get(name)):
+                continue
+            try:
+                if any(_is_known(book, account, line) for line in _lines(store, loss, name)):
+                    _add_to_book(book, account, _lines(store, loss, name))
+                    account.adopted.add(loss.export_ms)
+            except ArchiveError as error:
+                if error.code == "archive.store":
+                    raise
+                # Its file was accepted and pruned, or `verify` reports the damage.
+
+
+def _had_accident(account: Account, now: QueueState | None) -> bool:
+    if now is None or any(gap.took_jobs for gap in account.gaps):
+        return True
+    exported = account.exported
+    return exported is not None and retention.was_deleted(exported.progress, now.progress)
+
+
+def _lines(store: Store, loss: Loss, name: Queue) -> Iterator[QueuePart]:
+    """Yield the lines that a restore of this loss writes to a queue, except finished jobs."""
+    for line, _content in storage.lines(store, storage.record_of(store, loss)):
+        is_left_out = isinstance(line, JobLine) and (
+            line.state in OVER or line.doubt not in ("", "may_have_run")
+        )
+        if queue_of(line) == name and not is_left_out:
+            yield line
+
+
+def _row_of(book: Book, account: Account, job: JobLine) -> tuple[int, bytes | None] | None:
+    """Find a restored job in the book by its old or new id. Return its serial and timestamp."""
+    ids = (to_bytes(job.id), to_bytes(Conflict.of(job).new_id))
+    condition = "id IN (?, ?) AND (timestamp = ? OR (is_stray AND timestamp IS NULL))"
+    timestamp = to_bytes(job.fields["timestamp"])
+    row = book.select(account, "serial, timestamp", condition, *ids, timestamp).fetchone()
+    return (row[0], row[1]) if row else None
+
+
+def _is_known(book: Book, account: Account, line: QueuePart) -> bool:
+    return isinstance(line, JobLine) and _row_of(book, account, line) is not None
+
+
+def _add_to_book(book: Book, account: Account, lines: Iterator[QueuePart]) -> None:
+    for saved in lines:
+        line = replace(saved, file=book.file)
+        if not isinstance(line, JobLine):
+            if account.exported is None:
+                book.load([(line, b"")])
+        elif (row := _row_of(book, account, line)) is None:
+            book.load([(line, export_format.encode(line))], is_exported=False)
+        elif row[1] is None:  # the events know it, but not its content
+            changes = "id = ?, timestamp = ?, line = ?, is_parent = ?"
+            identity = map(to_bytes, (line.id, line.fields["timestamp"]))
+            content = (export_format.encode(line), bool(line.dependencies))
+            book.update(account, changes, "serial = ?", *identity, *content, row[0])

@@ -1,0 +1,33 @@
+"""Derives from events alone what became of jobs that were not read after them.
+
+That is so in the journals of release 0.3.0, for events that the archiver has missed, and where an
+accident came before the read. The result lacks what the events do not say, such as new data.
+"""
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import rules
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.restore_file import PRIORITY_UNIT, priority_of
+from sturdis.model.bullmq.queues import DELAY_UNIT
+
+_FIRST_WITH_PRIORITIZED = 4
+
+
+def moved(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> JobLine:
+    """Return a copy of a job in a new state. `counter` orders jobs of equal priority."""
+    fields = dict(job.fields)
+    fields.pop("finishedOn", None)
+    job, priority = replace(job, fields=fields), priority_of(job)
+    if state == "failed":
+        return rules.as_failed(job, detail, time_ms)
+    if state == "delayed" and detail.isdecimal():
+        return replace(job, state=state, place=str(int(detail) * DELAY_UNIT))
+    if state == "waiting-children":
+        return replace(job, state=state, place=str(time_ms))
+    if state == "active":
+        return replace(job, state=state, place="")
+    if priority and (job.major or _FIRST_WITH_PRIORITIZED) >= _FIRST_WITH_PRIORITIZED:
+        score = priority * PRIORITY_UNIT + counter % PRIORITY_UNIT
+        return replace(job, state="prioritized", place=str(score))
+    return replace(job, state="waiting", place="")

@@ -1,0 +1,224 @@
+"""Reads the live server's queues with plain commands. Fails unless every master answers."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import discovery, events, queues
+from sturdis.access.bullmq.reader import to_fields
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask, info
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports.records import Counters, Progress, QueueState, Record
+from sturdis.data.archive.losses import MARKS
+from sturdis.data.archive.pairing import Pairing, Server, pair
+from sturdis.errors import TargetError
+from sturdis.model import slots
+from sturdis.model.address import Sentinels
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Command, Reply, calls, count, number, text
+from sturdis.text.invocation import sturdis
+
+_MARKS = MARKS.decode()
+
+_COUNTED = {**{state.part: state.count for state in STATES}, "repeat": "ZCARD", _MARKS: "HLEN"}
+"""Keys whose sizes reveal eventless changes such as a drain, with the command for each size."""
+
+
+class Pulse(Struct, frozen=True):
+    """A cheap fingerprint of a queue. While it is unchanged, no job has moved."""
+
+    last_event: str
+    counters: Reply
+    """The id and priority counters. Only the latter reveals `changePriority`."""
+    settings: Mapping[str, str]
+    sizes: Mapping[str, int]
+    """The sizes of the non-empty keys in `_COUNTED`."""
+
+    def is_continued_by(self, later: "Pulse") -> bool:
+        """Return whether events cover all changes since. A restore writes jobs without events."""
+        return self.sizes.get(_MARKS) == later.sizes.get(_MARKS)
+
+    def is_idle_until(self, later: "Pulse") -> bool:
+        """Return whether nothing has changed since. A running job changes without events."""
+        return self == later and "active" not in self.sizes
+
+
+def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
+    """Read a queue's fingerprint from the selected database. `earlier` saves commands."""
+    filled = [*(earlier.sizes if earlier else _COUNTED)]
+    empty = [part for part in _COUNTED if part not in filled]
+    commands: list[Command] = [
+        ("MGET", queue.key("id"), queue.key("pc")),
+        ("HGETALL", queue.key("meta")),
+        *((_COUNTED[part], queue.key(part)) for part in filled),
+    ]
+    if empty:
+        commands.append(("EXISTS", *map(queue.key, empty)))
+    last_event = events.last_id(link, queue)
+    counters, meta, *sizes = ask(link, commands)
+    if empty and sizes.pop() != 0:
+        sizes += ask(link, [(_COUNTED[part], queue.key(part)) for part in empty])
+    size_by_part = {part: count(size) for part, size in zip((*filled, *empty), sizes, strict=False)}
+    existing = {part: size for part, size in size_by_part.items() if size}
+    return Pulse(last_event, counters, to_fields(meta), existing)
+
+
+class Paired(Struct, frozen=True):
+    """The connections to a server, and how a store corresponds to it."""
+
+    masters: Masters
+    pairing: Pairing
+
+    @contextmanager
+    def select(self, exported: Queue) -> Iterator[tuple[Link, Queue]]:
+        """Select the database that a queue is compared in; yield its connection and name there."""
+        db = self.pairing.compared_in(exported.db or 0)
+        queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
+        with keyspace.selected(link := self.masters.link_of(queue), queue.db):
+            yield link, queue
+
+
+def pair_with(
+    masters: Masters,
+    sentinels: Sentinels | None,
+    newest: Record,
+    chosen: Sequence[Queue] = (),
+    known_run_ids: Sequence[str] = (),
+) -> Paired:
+    """Pair a server with the `chosen` queues of a store; by default, its newest export's."""
+    names = {
+        *_addresses(masters),
+        *_sentinel_names(sentinels),
+        *(known_run_ids or run_ids(masters)),
+    }
+    server = Server(frozenset(names), masters.entry.address.named_db)
+    databases = {queue.db or 0 for queue in chosen or newest.queue_names}
+    return Paired(masters, pair(newest.server, databases, server))
+
+
+def survey(masters: Masters) -> dict[Queue, QueueState]:
+    """Return the state of every queue, by its name on these connections.
+
+    Raises:
+        TargetError: `target.unreachable`: a master or database could not be searched.
+        RefusedError: The user may not read a queue.
+    """
+    require_complete([*masters.failures.values()])
+    snapshots, coverage = discovery.find(masters)
+    require_complete(coverage.gaps)
+    return states_of(masters, snapshots)
+
+
+def states_of(masters: Masters, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueState]:
+    """Return the states of queues that were just found."""
+    by_queue: dict[Queue, QueueState] = {}
+    for snapshot in snapshots:
+        with keyspace.selected(link := masters.link_of(snapshot.queue), snapshot.queue.db):
+            by_queue[snapshot.queue] = _state(link, snapshot, masters.name_of(snapshot.queue))
+    return by_queue
+
+
+def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, QueueState]:
+    """Return the states of the named queues that exist in the selected database."""
+    return {snapshot.queue: _state(link, snapshot, master) for snapshot in queues.look(link, names)}
+
+
+def _state(link: Link, snapshot: QueueSnapshot, master: str) -> QueueState:
+    queue, now = snapshot.queue, progress(link, snapshot.queue)
+    db = link.db if queue.db is None else queue.db
+    return QueueState(queue.prefix, queue.name, db, master, snapshot.counts, now, now)
+
+
+def require_complete(gaps: Sequence[str]) -> None:
+    """Refuse a result that covers only a part of the queues.
+
+    Raises:
+        TargetError: `target.unreachable`.
+    """
+    if gaps:
+        raise TargetError(
+            "target.unreachable",
+            "only a part of the queues can be read, and a part is never taken for a backup",
+            why="; ".join(gaps),
+            do=f"`{sturdis()} queues TARGET` shows what can be read; for one database, end the "
+            "address with its number",
+        )
+
+
+def progress(link: Link, queue: Queue) -> Progress:
+    """Return the counters of a queue, whose database is selected."""
+    (counter,), extent = ask(link, [("GET", queue.key("id"))]), events.extent(link, queue)
+    is_untrimmed = extent.is_untrimmed and bool(extent.first)
+    return Progress(count(counter), extent.first, extent.last, extent.added, is_untrimmed)
+
+
+def run_ids(masters: Masters) -> tuple[str, ...]:
+    """Return the `run_id` of each master that reports one."""
+    return _run_ids(infos(masters, "server"))
+
+
+def _run_ids(infos_of_masters: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
+    return tuple(fields["run_id"] for fields in infos_of_masters if "run_id" in fields)
+
+
+def counters(masters: Masters) -> Counters:
+    """Read the INFO counters that reveal a restart, a flush, an eviction or a clean."""
+    stats = infos(masters)  # the default sections include the run ID
+    commands = infos(masters, "commandstats")
+    evictions = flushes = removals = None
+    if all("evicted_keys" in fields for fields in stats):
+        evictions = sum(number(fields, "evicted_keys") for fields in stats)
+    if all(commands):
+        flushes = sum(calls(fields, "flushall", "flushdb") for fields in commands)
+        removals = sum(calls(fields, "lrem", "lset") for fields in commands)
+    return Counters(_run_ids(stats), flushes, evictions, removals)
+
+
+def may_evict_jobs(fields: Mapping[str, str]) -> bool:
+    """Return whether the keys that a server has evicted may be jobs, given its INFO.
+
+    BullMQ sets no expiry on them. With `noeviction`, the policy has been changed since.
+    """
+    return not fields.get("maxmemory_policy", "").startswith("volatile")
+
+
+def infos(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
+    """Return a section of INFO of each master; it is empty where it is refused."""
+    answers = (info(link, *sections) for link in masters.links.values())
+    return [{} if isinstance(fields, Unseen) else fields for fields in answers]
+
+
+def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
+    """Yield a message for each queue whose slot is migrating, so a scan may miss its keys."""
+    if not masters.is_cluster:
+        return
+    for master, link, local_queues in masters.with_queues(names):
+        (reply,) = ask(link, [("CLUSTER", "NODES")])
+        nodes, listed = text(reply), slots.parse(text(reply))
+        for queue in (name for name in local_queues if slots.tag_of(name.base)):
+            key = queue.key("meta")
+            if f"[{slots.slot_of(key)}-" in nodes or not listed.is_here(key):
+                yield f"{queue} is moving from {master} to another master"
+
+
+def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
+    """Return the server's addresses. At least one survives a failover or resharding."""
+    names = _sentinel_names(server.sentinels) or _addresses(masters)
+    scope = f" (database {masters.entry.db})" if masters.entry.is_of_db else ""
+    return tuple(f"{name}{scope}" for name in dict.fromkeys(names))
+
+
+def _addresses(masters: Masters) -> list[str]:
+    links = (masters.entry, *masters.links.values())
+    return [str(link.address.without_login()).partition("://")[2] for link in links]
+
+
+def _sentinel_names(group: Sentinels | None) -> list[str]:
+    if group is None:
+        return []
+    return [f"{group.master_name} of {at.host}:{at.port}" for at in group.addresses]

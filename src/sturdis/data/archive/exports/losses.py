@@ -1,0 +1,163 @@
+"""Checks on the live server whether the jobs of a recorded loss have been restored."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import events, history
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import ask
+from sturdis.data.archive import losses
+from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.live import Paired
+from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record, event_order
+from sturdis.data.archive.losses import MARKS, Marks
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import suppress_codes
+from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.text import to_bytes
+
+AT_ONCE = 500
+
+
+def with_returns(
+    store: Store,
+    listing: Listing,
+    newest: Record,
+    server: Paired,
+    checkpoint: Callable[[], None] = lambda: None,
+) -> tuple[Loss, ...]:
+    """Return an export's unaccepted losses, with `back` set to the queues restored by now.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        RefusedError: The user may not read a queue.
+    """
+    checked = []
+    for loss in retention.recorded(newest, listing):
+        states = [*_live_states(server, retention.missing(loss, listing), loss)]
+        restored = _restored_queues(store, loss, server, states, checkpoint) if states else []
+        updated = replace(loss, back=(*loss.back, *restored))
+        checked.append(replace(updated, is_made_up=not retention.missing(updated, listing)))
+    return tuple(checked)
+
+
+def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator[QueueState]:
+    for name in names:
+        with server.select(name) as (link, queue):
+            # Some applications delete queues all day: read their files only after a restore.
+            if name in loss.quiet:
+                may_be_back = history.has_file(link, queue, loss.file)
+            else:
+                may_be_back = loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
+            if may_be_back:
+                for state in live.states(link, [queue]).values():
+                    yield replace(state, db=name.db or 0)
+
+
+def _restored_queues(
+    store: Store,
+    loss: Loss,
+    server: Paired,
+    states: Sequence[QueueState],
+    checkpoint: Callable[[], None],
+) -> list[Queue]:
+    """Return the queues among `states` that have all their jobs of a loss again."""
+    with suppress_codes("archive.damaged"):  # `verify` reports damage
+        record = storage.record_of(store, loss)
+        exported = {state.name: state for state in record.queues}
+        checks = {
+            (state.prefix, state.queue, state.db): _Check(server, state, exported[state.name], loss)
+            for state in states
+        }
+        pending = set(checks)
+        for line, _content in storage.lines(store, record, checkpoint):
+            if (name := (line.prefix, line.queue, line.db or 0)) in pending:
+                checks[name].add(line)
+                if checks[name].lacks_one:
+                    pending.discard(name)
+            if not pending:
+                return []
+        return [check.name for check in checks.values() if check.finish()]
+    return []
+
+
+class _Check:
+    """Checks whether a live queue has the jobs of an export. Stops at the first missing job.
+
+    An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
+    for it. Finished jobs leave no trace when they are trimmed, so they count only if the export has
+    no unfinished jobs, and then one is enough.
+    """
+
+    def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
+        self.name, self._live = now.name, now
+        # The id of an evicted job stays in its list, and gets events although the job is gone.
+        self._since = "" if loss.kind == "eviction" else exported.before.last_event
+        with server.select(now.name) as (link, queue):
+            self._link, self._queue = link, queue
+        self._batch: list[JobLine | SchedulerLine] = []
+        self._marks = Marks()
+        self._restored: set[tuple[bytes, int]] | None = None
+        self._ran: frozenset[bytes] = frozenset()
+        self._had_finished = self._is_any_back = self.lacks_one = False
+
+    def add(self, line: QueuePart) -> None:
+        if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
+            isinstance(line, JobLine)
+            and line.doubt not in ("removed", "reused")
+            and not losses.scheduler_of(to_bytes(line.id))
+        ):
+            self._batch.append(line)
+        if len(self._batch) >= AT_ONCE:
+            self._check_batch()
+
+    def finish(self) -> bool:
+        """Check the last batch, and return whether the queue is fully restored."""
+        if self._batch:
+            self._check_batch()
+        return not self.lacks_one and (self._is_any_back or not self._had_finished)
+
+    def _check_batch(self) -> None:
+        batch, self._batch, link, queue = self._batch, [], self._link, self._queue
+        jobs = [line for line in batch if isinstance(line, JobLine)]
+        finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
+        unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
+        schedulers = [to_bytes(line.id) for line in batch if isinstance(line, SchedulerLine)]
+        with keyspace.selected(link, queue.db):
+            scores = ask(link, [("ZSCORE", queue.key("repeat"), name) for name in schedulers])
+            self.lacks_one |= None in scores or bool(self._missing_jobs(unfinished))
+            self._had_finished |= bool(finished)
+            self._is_any_back |= bool(unfinished)
+            if not self._is_any_back:
+                self._is_any_back = len(self._missing_jobs(finished)) < len(finished)
+
+    def _missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
+        if not lines:
+            return []
+        restored = self._read_history(lines[0].file)
+        jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
+        marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
+        jobs = [job for job in jobs if marked[job] not in restored and job[0] not in self._ran]
+        staged = [job for job in jobs if marked[job] in self._marks.staged]
+        for new_id in (False, True):
+            keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)
+            timestamps = ask(self._link, [("HGET", key, "timestamp") for key in keys])
+            jobs = [
+                job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
+            ]
+        return staged or jobs
+
+    def _read_history(self, file: str) -> set[tuple[bytes, int]]:
+        """Read once which jobs were restored from the export, and which have run since it."""
+        if self._restored is None:
+            fields = history.marks_of_file(self._link, self._queue, file)
+            self._restored = set(self._marks.read(fields.items()))
+            if since := self._since:
+                now, entry = self._live.progress, event_order(since)
+                is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
+                if is_complete and now.last_event:
+                    self._ran = ended(events.read(self._link, self._queue, since, now.last_event))
+        return self._restored

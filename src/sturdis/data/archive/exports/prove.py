@@ -1,0 +1,95 @@
+"""`archive prove` for exports: restores one into a scratch server, and counts its jobs."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from sturdis.access import scratch
+from sturdis.access.bullmq import queues
+from sturdis.access.bullmq.export_format import ORPHANED
+from sturdis.access.local import binaries, clock
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import segments
+from sturdis.data.archive.exports import storage
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.exports.taking import Checkpoint
+from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError, ServerError
+from sturdis.model import servers
+from sturdis.model.bullmq.queues import Queue
+from sturdis.queues import restore
+
+ANY_RELEASE = 5
+"""The BullMQ version assumed for queues that record none. It affects only the order of jobs."""
+
+
+def prove(
+    store: Store, record: Record, program: str | None = None, checkpoint: Checkpoint = lambda: None
+) -> Proof:
+    """Restore an export, compare each queue with its record, and store the result.
+
+    The live server cannot be compared: it has moved on, and an export is not of one moment.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        ServerError: There is no scratch server, or it ended.
+    """
+    with temporary_folder("prove") as folder:
+        path = folder / "export.jsonl"
+        try:
+            storage.write_file(path, _interruptible(storage.read(store, record), checkpoint))
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            differences = [f"{error.what}: {error.why}"]
+        else:
+            databases = 1 + max((state.db for state in record.queues), default=0)
+            with _scratch_server(program, folder, databases) as link:
+                differences = [*_differences(link, path, record, checkpoint)]
+    point = shown_time(record.time_ms)
+    proof = Proof(clock.now_ms(), point, 0, record.jobs, len(record.queues), tuple(differences))
+    segments.store_proof(store, proof)
+    return proof
+
+
+def _interruptible(chunks: Iterator[bytes], checkpoint: Checkpoint) -> Iterator[bytes]:
+    for chunk in chunks:
+        checkpoint()
+        yield chunk
+
+
+@contextmanager
+def _scratch_server(program: str | None, folder: Path, databases: int) -> Iterator[Link]:
+    server = servers.choose(binaries.offers(program, None)).server
+    settings = ("--save", "", "--databases", str(databases))
+    try:
+        with scratch.serving(server.path, folder, settings) as (link, _address):
+            yield link
+    except (scratch.EndedError, OSError) as error:
+        raise ServerError(
+            "server.exited",
+            f"the export could not be restored into {server}",
+            why=str(error) or "it ended",
+            do="check that this machine has memory for all jobs, or name another --server",
+        ) from error
+
+
+def _differences(link: Link, path: Path, record: Record, checkpoint: Checkpoint) -> Iterator[str]:
+    saved = restore.read(path)
+    yield from saved.gaps
+    yield from (f"line {number}: {cause}" for number, cause in saved.causes.items())
+    release = 0 if all(saved.releases.values()) else ANY_RELEASE
+    restore.restore(link, path, saved, lambda _jobs: checkpoint(), release=release)
+    for state in record.queues:
+        with keyspace.selected(link, state.db):
+            queue = Queue(state.prefix, state.queue)
+            if not link.call("EXISTS", queue.key("0:0")):  # in Bull it may be a job
+                link.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4
+            snapshots = queues.look(link, [queue])
+        # Only totals can be compared: a job that was active returns as waiting.
+        restored = sum(snapshots[0].counts.values()) if snapshots else 0
+        if restored != (exported := state.jobs - state.counts.get(ORPHANED, 0)):
+            yield f"{state.name}: {restored:,} of {exported:,} jobs were restored"

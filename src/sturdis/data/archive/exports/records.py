@@ -1,0 +1,338 @@
+"""Object names and JSON records in a store of exports. See docs/archive-format.md.
+
+A record describes an export file, or the file of an accident: the jobs that one deletion took. The
+journal logs job changes between two exports. The user "accepts" a loss that was intended.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+
+from msgspec import Struct
+
+from sturdis.data.archive import layout, losses
+from sturdis.data.archive.pairing import Server
+from sturdis.model import formats
+from sturdis.model.bullmq import events
+from sturdis.model.bullmq.expectations import Expectations
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text import units
+
+VERSION = formats.FIRST
+
+FOLDER = "exports/"
+
+DATA, RECORD, ACCEPTED = ".jsonl.zst", ".json", ".accepted"
+"""Name suffixes: an export file, its record, and the marker of an accepted loss."""
+
+GONE = ".gone"
+"""Inserted before `DATA` and `RECORD` in the names of an accident's objects."""
+
+DAMAGED = ".damaged"
+"""Name suffix of the empty object that marks an export as damaged."""
+
+_NAME = re.compile(
+    rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z"
+    r"((\.gone)?(\.jsonl\.zst|\.json)|\.damaged|\.accepted(-\w+)?)"
+)
+
+
+class Progress(Struct, frozen=True):
+    """A queue's id counter and event stream bounds. They decrease only if data is lost."""
+
+    last_id: int = 0
+    first_event: str = ""
+    """The id of the oldest event; empty if the stream is empty."""
+    last_event: str = ""
+    """The id of the last event, even if that was trimmed."""
+    events_added: int | None = None
+    """The stream's `entries-added`; None if the server does not report it."""
+    is_untrimmed: bool = False
+    """Whether the stream is known never to have been trimmed."""
+
+    @property
+    def created_ms(self) -> int:
+        """When the queue got its first job; 0 if its events no longer show that."""
+        return events.order(self.first_event)[0] if self.is_untrimmed else 0
+
+
+class QueueState(Struct, frozen=True):
+    """A queue in an export, or on the live server."""
+
+    prefix: str
+    queue: str
+    db: int
+    master: str
+    """HOST:PORT in a Redis Cluster, else empty."""
+    counts: Mapping[str, int]
+    progress: Progress
+    """The counters after the queue's jobs were read."""
+    before: Progress
+    """The counters before the jobs were read. The journal continues from this last event."""
+
+    @property
+    def name(self) -> Queue:
+        """The queue's name as in an export file, where database 0 is None."""
+        return Queue(self.prefix, self.queue, self.db or None)
+
+    @property
+    def jobs(self) -> int:
+        """The number of its jobs in all states."""
+        return sum(self.counts.values())
+
+
+class Loss(Struct, frozen=True):
+    """Jobs that the server no longer has."""
+
+    export_ms: int
+    """The time in the accident's object names, which identifies this loss.
+
+    Earlier Sturdis releases stored no accidents, and used the time of the export before the loss.
+    """
+    queues: tuple[Queue, ...]
+    jobs: int
+    is_major: bool
+    """Whether the jobs were certainly lost. Otherwise they may have been removed on purpose."""
+    is_made_up: bool = False
+    """Whether nothing is left to restore. Earlier releases went by the number of jobs."""
+    counts: tuple[int, ...] = ()
+    """The number of lost jobs in each of `queues`; empty in records of earlier releases."""
+    back: tuple[Queue, ...] = ()
+    """The queues whose jobs have been restored."""
+    is_finished: bool = False
+    """Whether it raises no alarm and pins nothing. In early releases: all jobs had completed."""
+    is_partly_accepted: bool = False
+    """Whether some other queues of the loss were accepted, or are quiet."""
+    kind: str = ""
+    """The likely accident, such as `flush` or `drain`; empty if unknown."""
+    noticed_ms: int = 0
+    """When it was noticed; 0 if not recorded. It happened between `export_ms` and then."""
+    quiet: tuple[Queue, ...] = ()
+    """The queues that raise no alarm: their jobs had failed, or went in the course of work."""
+    file: str = ""
+    """The id of the file with its jobs, which a restore records on the server."""
+
+    def __str__(self) -> str:
+        names = units.listed([queue.short for queue in self.queues], 5)
+        verb = "has lost" if self.is_major else "has lost, or was told to delete,"
+        jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
+        if not self.noticed_ms:
+            when = layout.shown_time(self.export_ms)
+            return f"the server {verb} {names}, with {jobs} in the export of {when}"
+        cause = f", probably by {_ACCIDENTS[self.kind]}" if self.kind in _ACCIDENTS else ""
+        when = layout.shown_time(self.noticed_ms)
+        return f"the server {verb} {jobs} of {names}{cause}, noticed at {when}"
+
+
+_ACCIDENTS = {
+    "flush": "a flush", "restart": "a restart", "obliterate": "an obliterate", "drain": "a drain",
+    "rollback": "a rollback", "eviction": "eviction",
+}  # fmt: skip
+
+
+class Accident(Struct, frozen=True, kw_only=True):
+    """Describes jobs that left the server without having completed."""
+
+    kind: str
+    """A `ledger.verdicts.Kind`, such as "flush" or "drain"."""
+    base_ms: int
+    """The time of the last export before the accident."""
+    noticed_ms: int
+    unsaved: int = 0
+    """The number of lost jobs whose data had not been read yet."""
+    ran: tuple[int, ...] = ()
+    """For each queue of the record, the exported jobs that had completed before it."""
+
+
+class MissedEvents(Struct, frozen=True):
+    """A period in which the journal missed a queue's events, or keys were evicted."""
+
+    since_ms: int
+    until_ms: int
+    cause: str
+    """A `follow.Gap` such as "trimmed", or "unsaved", "evicted", "set back" or "damaged"."""
+    queue: Queue | None = None
+    keys: int = 0
+
+    def __str__(self) -> str:
+        when = f"between {layout.shown_time(self.since_ms)} and {layout.shown_time(self.until_ms)}"
+        if self.cause == "damaged":
+            return f"whether jobs were lost {when} is unknown: the exports before cannot be read"
+        if self.queue is None:
+            keys = units.counted(self.keys, "key")
+            return f"the server evicted {keys} {when}; a job without its key runs without data"
+        if self.cause == "set back":
+            event = f"{self.queue.short} went back to an earlier state {when}"
+            return f"{event}: the server runs its jobs again, even those that had finished since"
+        why = {
+            "trimmed": "events were trimmed before they were read",
+            "unsubscribed": "nobody listened to its events",
+            "unsaved": "new jobs were deleted before they were read",
+        }.get(self.cause, "its events were deleted before they were read")
+        gap = f"the journal has a gap in {self.queue.short} {when}: {why}"
+        return f"{gap}, so a restore may lack or repeat jobs of that time"
+
+
+class Counters(Struct, frozen=True):
+    """INFO counters of all masters. A count is None if the server does not report it."""
+
+    run_ids: tuple[str, ...] = ()
+    flushes: int | None = None
+    evictions: int | None = None
+    removals: int | None = None
+
+    def removals_since(self, before: "Counters") -> int | None:
+        """Return the calls of LREM and LSET since an earlier reading."""
+        return self._growth(before, before.removals, self.removals)
+
+    def flushes_since(self, before: "Counters") -> int | None:
+        """Return the calls of FLUSHALL and FLUSHDB since an earlier reading."""
+        return self._growth(before, before.flushes, self.flushes)
+
+    def evictions_since(self, before: "Counters") -> int | None:
+        """Return the keys that were evicted since an earlier reading."""
+        return self._growth(before, before.evictions, self.evictions)
+
+    def _growth(self, before: "Counters", old: int | None, new: int | None) -> int | None:
+        if old is None or new is None:
+            return None
+        return new if before.run_ids != self.run_ids or new < old else new - old
+
+
+class Record(Struct, frozen=True, kw_only=True):
+    """Describes an export, or the jobs of an accident. It is written last."""
+
+    format: int = VERSION
+    time_ms: int
+    """When the export began. Jobs that were added later may be missing."""
+    took_ms: int
+    every_ms: int
+    """The configured interval between exports."""
+    sources: tuple[str, ...]
+    """The server's addresses without credentials; all masters for a Redis Cluster."""
+    masters: int
+    size: int
+    """The file's uncompressed size in bytes."""
+    sha256: str
+    queues: tuple[QueueState, ...]
+    losses: tuple[Loss, ...] = ()
+    """All losses noticed up to this export, oldest first."""
+    run_ids: tuple[str, ...] = ()
+    """The `run_id` of each master that reports one. It changes with each restart."""
+    full_ms: int | None = None
+    """When the last full export began; None if this is a full export."""
+    full_every_ms: int = 0
+    """The interval between full exports; 0 if every export is a full one."""
+    commands: int = 0
+    """About how many commands the export sent; 0 in records of earlier releases."""
+    flushes: int | None = None
+    evictions: int | None = None
+    removals: int | None = None
+    """The server's totals, as in `Counters`; None if it does not report them."""
+    journal_ms: int = 0
+    """The longest delay until the journal has a new job; 0 if there is no journal."""
+    compared_since_ms: int | None = None
+    """Accidents are stored for the time since this export. None in older Sturdis releases."""
+    missed: tuple[MissedEvents, ...] = ()
+    """The most recent journal gaps and evictions."""
+    accident: Accident | None = None
+
+    @property
+    def server(self) -> Server:
+        """The exported server. Each of `sources` ends with its database, if one was named."""
+        names, db = set(self.run_ids), None
+        for source in self.sources:
+            name, _, scope = source.partition(" (database ")
+            names.add(name)
+            db = int(scope.removesuffix(")")) if scope else None
+        return Server(frozenset(names), db)
+
+    @property
+    def queue_names(self) -> set[Queue]:
+        """The exported queues, and those that have lost jobs before."""
+        lost = {name for loss in self.losses for name in loss.queues}
+        return lost | {state.name for state in self.queues}
+
+    @property
+    def counters(self) -> Counters:
+        """The server's INFO counters at this export."""
+        return Counters(self.run_ids, self.flushes, self.evictions, self.removals)
+
+    @property
+    def is_journaled(self) -> bool:
+        """Whether a journal follows this export."""
+        return self.journal_ms > 0
+
+    @property
+    def jobs(self) -> int:
+        """The jobs of all queues."""
+        return sum(state.jobs for state in self.queues)
+
+    @property
+    def next_ms(self) -> int:
+        """When the next export begins. The server rests for at least as long as it was read."""
+        return self.time_ms + max(self.every_ms, 2 * self.took_ms)
+
+    @property
+    def window_ms(self) -> int:
+        """The longest time for which a new job is in no stored export."""
+        return self.next_ms - self.time_ms + self.took_ms
+
+
+class Listing(Struct, frozen=True):
+    """The objects of a store of exports."""
+
+    sizes: Mapping[str, int]
+    times: tuple[int, ...]
+    """The times of the complete exports, oldest first."""
+    expected: Expectations = Expectations()
+    """What the archiver was told about queues that are drained on purpose."""
+
+    @classmethod
+    def of(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
+        """Return the listing of names and sizes."""
+        sizes = dict(objects)
+        times = (time_of(name) for name in sizes if name.endswith(f"Z{RECORD}"))
+        return cls(sizes, tuple(sorted(time_ms for time_ms in times if time_ms is not None)))
+
+    @property
+    def accidents(self) -> list[int]:
+        """The times of the accidents that have a record, the oldest first."""
+        times = (time_of(name) for name in self.sizes if name.endswith(GONE + RECORD))
+        return sorted(time_ms for time_ms in times if time_ms is not None)
+
+    def holds(self, loss: Loss) -> bool:
+        """Return whether the store has the record for a loss's jobs."""
+        return self.has(loss.export_ms, GONE + RECORD if loss.noticed_ms else RECORD)
+
+    def has(self, time_ms: int, ending: str) -> bool:
+        """Return whether the store has the object with this time and name suffix."""
+        return object_name(time_ms, ending) in self.sizes
+
+
+def object_name(time_ms: int, ending: str) -> str:
+    """Return the name of an object of an export; names sort by time."""
+    return f"{FOLDER}{layout.compact(time_ms)}{ending}"
+
+
+def acceptance(queue: Queue) -> str:
+    """Return the name suffix of the marker that accepts a loss for one queue."""
+    return f"{ACCEPTED}-{losses.digest(queue.base, queue.db)}"
+
+
+def time_of(name: str) -> int | None:
+    """Return the time in the name of an export's object; None for any other name."""
+    match = _NAME.fullmatch(name)
+    return parse_time(match[1]) if match else None
+
+
+def parse_time(text: str) -> int | None:
+    """Parse the time in an object name, without its `Z`. Return None if it is invalid."""
+    try:
+        moment = datetime.strptime(text, "%Y%m%dT%H%M%S.%f").replace(tzinfo=UTC)
+    except ValueError:
+        return None
+    return round(moment.timestamp() * 1000)
+
+
+event_order = events.order

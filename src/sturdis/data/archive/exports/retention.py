@@ -1,0 +1,133 @@
+"""Decides which losses keep their jobs in the store, and which objects may be pruned.
+
+A loss is major if jobs were certainly lost, and minor if they may have been removed on purpose. A
+quiet one is ordinary use: it can be restored, but raises no alarm and keeps nothing. A loss is
+accepted once the user has declared it intended. A record is an export's metadata.
+"""
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.exports.records import (
+    ACCEPTED,
+    RECORD,
+    Listing,
+    Loss,
+    Progress,
+    Record,
+    acceptance,
+    event_order,
+    time_of,
+)
+from sturdis.model.bullmq.queues import Queue
+
+MINOR_LOSSES, QUIET_LOSSES = 50, 20
+"""How many such losses are remembered. Some applications delete queues all day."""
+
+
+def was_deleted(before: Progress, after: Progress) -> bool:
+    """Return whether a queue was deleted or rolled back between two readings."""
+    last, added = event_order(before.last_event), after.events_added
+    return (
+        after.last_id < before.last_id
+        or event_order(after.last_event) < last
+        or (added is not None and added < (before.events_added or 0))
+        or (after.is_untrimmed and bool(last) and event_order(after.first_event) > last)
+    )
+
+
+def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tuple[Loss, ...]:
+    """Return a record's unaccepted losses whose jobs are still stored, plus `later` ones."""
+    losses = [
+        classified(loss, listing)
+        for loss in (*filter(listing.holds, record.losses), *later)
+        if not listing.has(loss.export_ms, ACCEPTED)
+    ]
+    minor = [loss for loss in losses if not (loss.is_major or loss.is_finished)]
+    quiet = [loss for loss in losses if loss.is_finished]
+    remembered = (*minor[-MINOR_LOSSES:], *quiet[-QUIET_LOSSES:])
+    return tuple(loss for loss in losses if loss.is_major or loss in remembered)
+
+
+def classified(loss: Loss, listing: Listing) -> Loss:
+    """Return a loss that is quiet if none of its missing queues raises an alarm."""
+    intended = (queue for queue in loss.queues if listing.expected.excuses(loss.kind, queue))
+    quiet, queues = tuple(dict.fromkeys((*loss.quiet, *intended))), missing(loss, listing)
+    loss = replace(loss, quiet=quiet, is_made_up=not queues)
+    if queues and {*queues} <= {*quiet}:
+        return replace(loss, is_major=False, is_finished=True)
+    return loss
+
+
+def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
+    """Return the queues of a loss that are neither restored nor accepted."""
+    restored = set(loss.back)
+    return tuple(
+        queue
+        for queue in loss.queues
+        if queue not in restored and not listing.has(loss.export_ms, acceptance(queue))
+    )
+
+
+def undecided(found: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
+    """Return the losses whose exports are never pruned, each with only its missing queues."""
+    losses = []
+    for loss in found:
+        queues = {*missing(loss, listing)} - {*loss.quiet}
+        if queues and (loss.is_major or not loss.is_finished):
+            losses.append(narrowed(loss, queues, listing))
+    return tuple(losses)
+
+
+def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
+    """Return what can be restored of some losses, but raises no alarm."""
+    parts = []
+    for loss in losses:
+        queues = {*missing(loss, listing)} & {*loss.quiet}
+        if queues:
+            parts.append(replace(narrowed(loss, queues, listing), is_major=False))
+    return tuple(parts)
+
+
+def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
+    """Return a copy of a loss that covers only these queues."""
+    wanted = set(queues)
+    counts = tuple(
+        jobs for queue, jobs in zip(loss.queues, loss.counts, strict=False) if queue in wanted
+    )
+    return replace(
+        loss,
+        queues=tuple(queue for queue in loss.queues if queue in wanted),
+        jobs=sum(counts) or loss.jobs,
+        counts=counts,
+        is_partly_accepted=bool(loss.quiet)
+        or any(listing.has(loss.export_ms, acceptance(queue)) for queue in loss.queues),
+    )
+
+
+def held(record: Record, listing: Listing) -> tuple[Loss, ...]:
+    """Return a record's losses that are neither restored nor accepted."""
+    return undecided(recorded(record, listing), listing)
+
+
+def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, ...]:
+    """Return the objects that no restore from `since_ms` on needs, records first.
+
+    Args:
+        listing: The store.
+        since_ms: The last export before this time stays too, and so the newest always does.
+        kept: The times of further exports that stay.
+    """
+    first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
+    if first is None:
+        return ()
+    earlier = (
+        name
+        for name in listing.sizes
+        if (time_ms := time_of(name)) is not None and time_ms < first and time_ms not in kept
+    )
+    names = sorted(earlier, key=lambda name: not name.endswith(RECORD))
+    proofs = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
+    return (*names, *(name for name in proofs[:-1] if name < layout.PROOFS + layout.compact(first)))

@@ -1,0 +1,299 @@
+"""`archive run --exports`: stores exports of all queues and the journal, and maintains them.
+
+The journal is the log of job changes between two exports, built from BullMQ's events.
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from threading import Event
+
+from msgspec import Struct
+
+from sturdis.access.local import clock
+from sturdis.access.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
+from sturdis.access.metrics.samples import Sample
+from sturdis.access.reach import failover
+from sturdis.access.reach.reached import Reached
+from sturdis.data.archive import notices, schedule
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.exports import inventory, prove, taking
+from sturdis.data.archive.exports.changes import Baseline
+from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Recorder
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS, RETRY_SECONDS, Policy
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.model import providers
+from sturdis.text import units
+
+EVERY = 60.0
+"""Default seconds between two exports where the events cannot be followed."""
+
+JOURNALED_EVERY, JOURNALED_EVERY_IF_BILLED = 600.0, 3600.0
+"""Default seconds between exports with a journal, and on providers that bill per command."""
+
+PROMPT_EXPORTS = 6
+"""The most exports that the journal can trigger within `EVERY` seconds.
+
+Further ones are delayed. Exports after a restore do not count.
+"""
+
+GAP_EXPORTS = 4
+"""How many of those a gap may use. A queue that always has gaps must not delay an alarm."""
+
+POLL_SECONDS = 0.1
+
+FULL_EVERY, FULL_EVERY_IF_BILLED = 3600.0, 6 * 3600.0
+"""Default seconds between full exports, and the same on providers that bill per command."""
+
+RETRY_EXPORT_SECONDS = 10.0
+
+FATAL = ("archive.key", "archive.foreign", "format.newer")
+"""Error codes that retrying cannot fix."""
+
+
+class Exported(Struct, frozen=True):
+    """Notice that an export was stored."""
+
+    record: Record
+    is_first: bool
+    """Whether it is the first export of this process."""
+
+
+class Lost(Struct, frozen=True):
+    """Notice that the server has lost jobs since the previous export."""
+
+    what: str
+
+
+class Missed(Struct, frozen=True):
+    """Notice that the journal missed events, or that the server evicted keys."""
+
+    what: str
+
+
+Notice = Exported | Lost | Missed | notices.Notice
+
+
+class _StoppedError(Exception):
+    """Cancels an export or a test restore."""
+
+
+class Exporter:
+    """Exports a server, and follows its events, until it is stopped.
+
+    Args:
+        server: A single server, the master of a Sentinel group, or any node of a Redis Cluster.
+        store: The destination.
+        notify: Called with each notice, from several threads.
+        every: Seconds from the start of one export to that of the next; None uses the default.
+        adopt: Whether the server has replaced the one that was exported there.
+        maintenance: When to prove and prune; None disables both.
+        full_every: Seconds between two exports that read every job; None uses the default.
+        thrifty: Whether to read and store less often; None: if the provider bills commands.
+        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
+    """
+
+    def __init__(
+        self,
+        server: Reached,
+        store: Store,
+        notify: Callable[[Notice], None],
+        *,
+        every: float | None = None,
+        adopt: bool = False,
+        maintenance: Policy | None = None,
+        full_every: float | None = None,
+        thrifty: bool | None = None,
+        expect: Sequence[str] = (),
+    ) -> None:
+        is_billed = providers.bills_commands(server.address) if thrifty is None else thrifty
+        self._is_billed = is_billed
+        if full_every is None:
+            full_every = FULL_EVERY_IF_BILLED if is_billed else FULL_EVERY
+        self._usual_every = JOURNALED_EVERY_IF_BILLED if is_billed else JOURNALED_EVERY
+        is_incremental = full_every > (every or EVERY)
+        self._baseline = Baseline(round(1000 * full_every) if is_incremental else 0)
+        self._journal = Recorder(server, store, notify, BILLED if is_billed else USUAL)
+        self._start_times: deque[float] = deque(maxlen=PROMPT_EXPORTS)
+        """When the last exports began."""
+        self._reported_refusal = ""
+        self._server, self._store, self._notify = server, store, notify
+        self._chosen_every, self._adopt, self._policy = every, adopt, maintenance
+        self._stop = Event()
+        self._newest: Record | None = None
+        self._proof: notices.Proven | None = None
+        self._failing_since: float | None = None
+        self._maintenance_due = -math.inf
+        self._lease = Lease(store, warn=notify, expect=expect)
+        """Used only to publish problems to `status`. Two exporters do not conflict."""
+
+    @property
+    def _every(self) -> float:
+        # Only an export shows the jobs that were removed from a queue of Bull.
+        is_blind = self._journal.refusal or (self._journal.has_bull and not self._is_billed)
+        return self._chosen_every or (EVERY if is_blind else self._usual_every)
+
+    def run(self, stop: Event) -> None:
+        """Export until `stop` is set. After the first export, failures are reported and retried.
+
+        Raises:
+            SturdisError: As for `taking.take`.
+        """
+        self._stop = stop
+        encryption.announce(self._store, self._notify)
+        with closing(self._baseline), closing(self._journal):
+            self._export_until(stop)
+
+    def _export_until(self, stop: Event) -> None:
+        while not stop.is_set():
+            self._journal.require_running()
+            began = time.monotonic()
+            if not self._journal.restore_seen.is_set():
+                self._start_times.append(began)
+            try:
+                self._journal.restore_seen.clear()
+                self._journal.export_wanted.clear()
+                self._journal.loss_suspected.clear()
+                record = self._export()
+                self._maintain(record)
+                self._wait_until_due(began, record.took_ms / 1000)
+            except _StoppedError:
+                return
+            except SturdisError as error:
+                if stop.is_set():  # the S3 client wraps what cancels an upload
+                    return
+                if error.code == "target.no_room" and self._journal.has_export:
+                    self._lease.record_unread(error.what)  # the journal saves all other jobs
+                elif self._newest is None or error.code in FATAL:
+                    raise
+                elif error.code not in schedule.TRANSIENT:
+                    self._lease.record_failure(f"{error.what}: {error.why}")
+                self._failing_since = self._failing_since or began
+                self._notify(notices.Interrupted(error.what, error.why))
+                stop.wait(max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began))
+
+    def _wait_until_due(self, began: float, took: float) -> None:
+        """Wait until the next export is due, or the journal asks for one."""
+        earliest = began + 2 * took  # the server rests for as long as it was read
+        while True:
+            self._journal.require_running()
+            due = began + self._every
+            if self._journal.restore_seen.is_set():
+                due = earliest
+            elif self._journal.loss_suspected.is_set():
+                due = min(due, self._next_allowed(PROMPT_EXPORTS))
+            elif self._journal.export_wanted.is_set():
+                due = min(due, self._next_allowed(GAP_EXPORTS))
+            remaining = max(due, earliest) - time.monotonic()
+            if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
+                return
+
+    def _next_allowed(self, exports: int) -> float:
+        """Return when the next export may begin, with at most this many in `EVERY` seconds."""
+        exports = 1 if self._is_billed else exports
+        return self._start_times[-exports] + EVERY if len(self._start_times) >= exports else 0
+
+    def is_healthy(self) -> bool:
+        """Return whether the backup is current and holds no loss; any thread may call this."""
+        newest, proof = self._newest, self._proof.proof if self._proof else None
+        return (
+            newest is not None
+            and self._failing_since is None
+            and self._journal.is_healthy
+            and not inventory.is_overdue(newest, clock.now_ms())
+            and not any(loss.is_major and not loss.is_made_up for loss in newest.losses)
+            and not (proof and proof.differences)
+            and not ((proofs := self._lease.proofs) and proofs.failure)
+        )
+
+    def samples(self) -> list[Sample]:
+        """Return the archive's metrics; any thread may call this."""
+        newest, proof = self._newest, self._proof.proof if self._proof else None
+        samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]
+        if newest is not None:
+            samples.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
+        if proof is not None and not proof.differences:
+            samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+        return samples
+
+    def _checkpoint(self) -> None:
+        if self._stop.is_set():
+            raise _StoppedError
+
+    def _export(self) -> Record:
+        server = self._server = replace(
+            self._server, address=failover.current_address(self._server)
+        )
+        before = self._newest
+        adopt = self._adopt and before is None
+        record = self._newest = taking.take(
+            server, self._store, lambda: round(1000 * self._every), self._checkpoint, adopt=adopt,
+            previous=before, baseline=self._baseline, journal=self._journal,
+        )  # fmt: skip
+        self._notify(Exported(record, is_first=before is None))
+        if self._failing_since is not None:
+            self._notify(notices.Recovered(time.monotonic() - self._failing_since))
+            self._failing_since = None
+        self._report(record, before)
+        unsettled = [loss for loss in record.losses if not loss.is_made_up]
+        self._journal.note_export(record, {queue for loss in unsettled for queue in loss.queues})
+        if before:  # the export before stays usable, should this one be damaged
+            with suppress(ArchiveError):  # archiving needs no right to delete
+                inventory.drop_journal(self._store, before.time_ms, self._checkpoint)
+        return record
+
+    def _report(self, record: Record, before: Record | None) -> None:
+        known = {loss.export_ms for loss in before.losses} if before else set()
+        for loss in record.losses:
+            if loss.is_major and not loss.is_made_up and loss.export_ms not in known:
+                advice = Advice.of(str(self._store), self._server)
+                what = inventory.describe_loss(loss, self._store, advice.target, advice.options)
+                self._notify(Lost(what))
+        for missed in record.missed:
+            if missed not in before.missed if before else missed.until_ms >= record.time_ms:
+                self._notify(Missed(str(missed)))
+        if (refusal := self._journal.refusal) and refusal != self._reported_refusal:
+            every = units.lasting(self._every)
+            effect = f"so jobs can be lost until the next export, every {every}"
+            self._notify(Missed(f"the queues' events cannot be followed, {effect}: {refusal}"))
+        self._reported_refusal = refusal
+
+    def _maintain(self, record: Record) -> None:
+        """Run a test restore if one is due, and prune only after it has passed."""
+        policy = self._policy
+        interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
+        self._lease.claim()
+        self._lease.record_unread("")
+        target = self._server.commands.address or self._server.name
+        proofs, keep = (max(interval, self._every), policy.keep) if policy else (None, None)
+        self._lease.promise("", self._every, proofs, keep, target)
+        if policy is None or time.monotonic() < self._maintenance_due:
+            return
+        began, proof = time.monotonic(), None
+        self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
+        try:
+            proof = prove.prove(self._store, record, policy.server, self._checkpoint)
+            self._proof = notices.Proven(proof)
+            self._lease.record_round("", time.monotonic() - began)
+            self._notify(self._proof)
+            if not proof.differences:
+                self._prune(policy.keep)
+                self._maintenance_due = time.monotonic() + interval
+        except SturdisError as error:
+            self._checkpoint()
+            if proof is None and (obstacle := schedule.failure_of(error)):
+                self._lease.record_round(obstacle)
+            self._notify(notices.MaintenanceFailed(error.what, error.why, error.do))
+
+    def _prune(self, keep: float | None) -> None:
+        if keep is not None:
+            expired, _losses = inventory.prune(self._store, clock.now_ms() - round(1000 * keep))
+            if expired.objects:
+                self._notify(notices.Removed(len(expired.objects), expired.size, expired.since_ms))

@@ -1,0 +1,230 @@
+"""Reads and writes the objects of a store of exports.
+
+Every function raises `ArchiveError` with the code `archive.store` if the store fails.
+
+Each export is a file of jobs plus a record, its JSON metadata. The jobs that an accident (such as a
+flush) deleted are stored in the same way.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import BadLineError, QueuePart
+from sturdis.data.archive import layout, lease, segments
+from sturdis.data.archive.exports.records import (
+    DATA,
+    FOLDER,
+    GONE,
+    RECORD,
+    VERSION,
+    Listing,
+    Loss,
+    Record,
+    object_name,
+)
+from sturdis.data.archive.layout import EXPORTS_MARKER
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.errors import ArchiveError, OutputError, suppress_codes
+from sturdis.model import formats
+from sturdis.text import units
+
+_LEFTOVERS = (layout.MARKER, layout.ARCHIVER, stores.PROBE)
+"""Objects that `archive run` leaves behind when the server refuses replication."""
+
+
+def require_usable(store: Store) -> Listing:
+    """List a store that is empty or holds exports, and refuse any other.
+
+    Raises:
+        ArchiveError: `archive.foreign`: it holds something else.
+        FormatError: `format.newer`.
+    """
+    objects = Listing.of(store.objects())
+    if EXPORTS_MARKER in objects.sizes:
+        return _readable(store, objects)
+    own_prefixes = (f"{stores.PROBE}-", *((FOLDER, layout.PROOFS) if objects.times else ()))
+    if foreign := [
+        name for name in objects.sizes if not (name in _LEFTOVERS or name.startswith(own_prefixes))
+    ]:
+        is_archive = layout.MARKER in objects.sizes
+        raise ArchiveError(
+            "archive.foreign",
+            f"{store} holds {'an archive of every write' if is_archive else 'something else'}",
+            why=f"found {units.listed(foreign, 3)}, and no {EXPORTS_MARKER}",
+            do="name an empty folder or prefix for the exports",
+        )
+    return objects
+
+
+def mark(store: Store) -> None:
+    """Write the marker that identifies a store of exports."""
+    with suppress(ExistsError):
+        store.create(EXPORTS_MARKER, msgspec.json.encode({"format": VERSION}))
+
+
+def listing(store: Store) -> Listing:
+    """Return the objects of a store of exports.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    return _readable(store, Listing.of(store.objects()))
+
+
+def openable(store: Store, found: Listing) -> Listing:
+    """Return the listing without the objects that the given keys cannot decrypt.
+
+    Raises:
+        ArchiveError: `archive.key`: the current key is not among them.
+    """
+    encryption.require_current_key(store)
+    objects = (entry for entry in found.sizes.items() if not encryption.locked(store, entry[0]))
+    return replace(Listing.of(objects), expected=found.expected)
+
+
+def listing_for(store: Store, record: Record) -> Listing | None:
+    """List only the objects that the next export needs; None if `record` or the marker is gone.
+
+    This avoids listing a large store. Sizes are 0, and only unrestored major losses are looked up.
+    """
+    names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD)]
+    if not all(stores.exists(store, name) for name in names):
+        return None
+    for loss in record.losses:
+        if len(loss.back) < len(loss.queues) and loss.is_major:
+            names += [name for name, _size in store.objects(object_name(loss.export_ms, ""))]
+        else:
+            names.append(object_name(loss.export_ms, GONE * bool(loss.noticed_ms) + RECORD))
+    # The marker is read each time, since another exporter may have turned encryption on.
+    return _readable(store, Listing.of((name, 0) for name in names))
+
+
+def _readable(store: Store, objects: Listing) -> Listing:
+    marker = b"".join(store.read(EXPORTS_MARKER))
+    formats.require_readable(str(store), marker, key_periods.known_format(marker))
+    if formats.version_of(marker) == key_periods.ENCRYPTED:
+        encryption.require_key(store, EXPORTS_MARKER, marker)
+    return replace(objects, expected=lease.expected(store))
+
+
+def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
+    """Store an export file, and return its size and hash. It counts once `complete` is called."""
+    encryption.adopt_keys(store, EXPORTS_MARKER, time_ms)
+    stream = segments.SnapshotUpload(chunks)
+    store.upload(object_name(time_ms, DATA), stream)
+    return stream.size, stream.sha256
+
+
+def upload_accident(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
+    """Store the jobs that an accident took, and return the file's size and hash."""
+    stream = segments.SnapshotUpload(chunks)
+    store.upload(object_name(time_ms, GONE + DATA), stream)
+    return stream.size, stream.sha256
+
+
+def complete(store: Store, record: Record) -> None:
+    """Store the record of an uploaded export or accident."""
+    store.upload(_name(record, RECORD), (formats.encode(record),))
+
+
+def _name(record: Record, ending: str) -> str:
+    return object_name(record.time_ms, GONE + ending if record.accident else ending)
+
+
+def record_of(store: Store, loss: Loss) -> Record:
+    """Return the record of the file that has the jobs of a loss; errors as for `read_record`."""
+    return read_record(store, loss.export_ms, of_accident=bool(loss.noticed_ms))
+
+
+def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Record:
+    """Return the record of an export, or of an accident.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+        FormatError: `format.newer`.
+    """
+    name = object_name(time_ms, GONE + RECORD if of_accident else RECORD)
+    content = b"".join(store.read(name))
+    encryption.refuse_encrypted(name, content)
+    formats.require_readable(name, content, VERSION)
+    try:
+        record = formats.decode(content, Record)
+    except ValueError as error:
+        raise layout.damaged(name, str(error)) from error
+    if record.time_ms != time_ms:
+        raise layout.damaged(name, "it describes another export")
+    return record
+
+
+def newest_first(store: Store, times: Iterable[int]) -> Iterator[Record]:
+    """Yield the records of exports, without the damaged ones."""
+    for time_ms in sorted(times, reverse=True):
+        with suppress_codes("archive.damaged"):
+            yield read_record(store, time_ms)
+
+
+def read(store: Store, record: Record) -> Iterator[bytes]:
+    """Yield an export file's decompressed chunks, and verify its hash at the end.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    name, digest = _name(record, DATA), hashlib.sha256()
+    for chunk in segments.decompress(name, store.read(name)):
+        digest.update(chunk)
+        yield chunk
+    if digest.hexdigest() != record.sha256:
+        raise layout.damaged(name, "its hash is not that of its record")
+
+
+def lines(
+    store: Store, record: Record, checkpoint: Callable[[], None] = lambda: None
+) -> Iterator[tuple[QueuePart, bytes]]:
+    """Yield the job, scheduler, key and queue lines of a stored file, decoded and raw.
+
+    A line that cannot be restored is left out. Errors as for `read`; `checkpoint` raises to cancel.
+    """
+    pending: list[bytes] = []
+    for chunk in read(store, record):
+        checkpoint()
+        *line_ends, partial_line = chunk.split(b"\n")
+        for end in line_ends:
+            content, pending = b"".join((*pending, end)), []
+            try:
+                line = export_format.decode(content, "the export")
+            except BadLineError:
+                continue
+            if isinstance(line, QueuePart):
+                yield line, content
+        pending.append(partial_line)
+
+
+def write_file(path: Path, chunks: Iterable[bytes]) -> None:
+    """Write a temporary file.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    try:
+        with path.open("xb") as file:
+            file.writelines(chunks)
+    except OSError as error:
+        raise no_room(error.strerror or str(error)) from error
+
+
+def no_room(why: str) -> OutputError:
+    """Return the error that the temporary copy of an export cannot be written."""
+    return OutputError(
+        "output.file",
+        "the temporary file of an export cannot be written",
+        why=why,
+        do="set TMPDIR to a folder with room for all jobs, and run this again",
+    )

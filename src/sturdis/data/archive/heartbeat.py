@@ -1,0 +1,40 @@
+"""Calls an outside monitor for as long as the backup is current, so that silence is the alarm."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import Event, Thread
+
+from sturdis.data.archive.notices import HeartbeatFailed, Notice
+
+EVERY = 20.0
+"""Seconds between two calls. Healthchecks takes at most five a minute."""
+
+POLL_SECONDS = 0.5
+
+Beat = Callable[[], str]
+"""Calls the monitor, and returns why that failed, or an empty string."""
+
+
+@contextmanager
+def beating(
+    beat: Beat | None, is_current: Callable[[], bool], notify: Callable[[Notice], None]
+) -> Iterator[None]:
+    """Call `beat`, if given, from a thread during the block. Each new failure is reported."""
+    stop = Event()
+
+    def run(call: Beat) -> None:
+        due, last_failure = 0.0, ""
+        while not stop.wait(POLL_SECONDS):
+            if time.monotonic() >= due and is_current():
+                due, failure = time.monotonic() + EVERY, call()
+                if failure and failure != last_failure:
+                    notify(HeartbeatFailed(failure))
+                last_failure = failure
+
+    if beat is not None:
+        Thread(target=run, args=(beat,), name="heartbeat", daemon=True).start()
+    try:
+        yield
+    finally:
+        stop.set()

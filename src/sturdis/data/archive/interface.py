@@ -1,0 +1,204 @@
+"""The operations that every kind of backup supports, and their result types.
+
+Each kind detects losses in its own way. A result's `values` are its released JSON fields, which
+differ between the kinds.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Literal, Protocol
+
+from msgspec import Struct
+
+from sturdis.access.reach.reached import Reached
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.faults import Fault
+from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.prune import Expired
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.inventory import ArchivedChain
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.model.bullmq.expectations import EMPTYING
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import shell_command
+
+Kind = Literal["stream", "exports"]
+
+Values = Mapping[str, object]
+
+Purpose = Literal["check", "routine", "restore"]
+"""What a status is for. A `routine` check leaves the search for new losses to the archiver."""
+
+MOST_HABITS = 3
+
+QUIET = "the jobs had failed, may have run, or were deleted on purpose"
+
+
+class Loss(Struct, frozen=True, kw_only=True):
+    """Jobs that the backup holds and the server lacks, neither restored nor accepted."""
+
+    time_ms: int
+    point: str
+    """The `--to` that undoes it, together with `--only`."""
+    kind: str
+    """The likely cause, such as `flush` or `drain`; empty if unknown."""
+    queues: tuple[Queue, ...]
+    jobs: int | None
+    """The number of lost jobs; None if they were not counted."""
+    is_certain: bool
+    """False if the jobs may have run or been deleted on purpose. No check fails then."""
+    is_of_all_queues: bool
+    """False if the restore must name `queues`, so as not to bring back an accepted loss."""
+    description: str
+    advice: str
+    """The commands that undo it or accept it."""
+    is_quiet: bool = False
+    """Whether it is ordinary use, which only a restore lists."""
+
+    @property
+    def id(self) -> str:
+        """Tells it from the other losses of its backup, for as long as it is open."""
+        return self.point
+
+    @property
+    def named_queues(self) -> tuple[Queue, ...]:
+        """The queues that the restore command names; empty if it uses `--all-queues`."""
+        return () if self.is_of_all_queues else self.queues
+
+
+class Status(Struct, frozen=True, kw_only=True):
+    """Whether a backup is restorable and current, and which lost jobs it holds."""
+
+    summary: Sequence[str]
+    """Labelled lines on what is stored, and how far that is behind the server."""
+    proof: Proof | None
+    faults: Sequence[Fault]
+    losses: Sequence[Loss]
+    """The oldest first."""
+    notes: Sequence[str]
+    advice: Advice
+    values: Values
+    suspected: Loss | None = None
+    """A possible loss that the backup cannot confirm, such as a restart after its end."""
+    quiet: Sequence[Loss] = ()
+    """For a restore, the bulk deletions that raise no alarm but can be undone, the oldest first."""
+    stored_until_ms: int | None = None
+    """All jobs that the server got before this time are stored; None if that was not measured."""
+
+    @property
+    def problems(self) -> list[str]:
+        """Every reason why the check fails: the faults, and the certain losses."""
+        losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
+        return [*(fault.message for fault in self.faults), *losses]
+
+    def habits(self) -> Iterator[str]:
+        """Yield advice for the queues that were emptied repeatedly."""
+        emptying = (loss for loss in self.losses if loss.kind in EMPTYING)
+        emptied = Counter(queue.base for loss in emptying for queue in loss.queues)
+        for base, times in emptied.most_common(MOST_HABITS):
+            if times > 1:
+                option = shell_command("--expect", f"{base}:drained=on-purpose")
+                yield f"{base} was emptied {times} times; if on purpose, give the archiver {option}"
+
+
+class Point(Struct, frozen=True, kw_only=True):
+    """An export, or a range of the stream, that can be restored."""
+
+    description: str
+    values: Values
+    problems: Sequence[str] = ()
+    damage: Sequence[str] = ()
+    """The damage found by reading it in full."""
+    is_damaged: bool = False
+    advice: str = ""
+    unknown: str = ""
+    """A message on why it could not be read. Its integrity is then unknown."""
+
+
+class Ranges(Struct, frozen=True):
+    """The times that can be restored, the oldest first."""
+
+    chains: Sequence[ArchivedChain] = ()
+    """The unbroken ranges of the replication stream."""
+    exports: Sequence[int] = ()
+    """The times of the exports, in Unix milliseconds."""
+
+
+class Deletions(Struct, frozen=True):
+    """Commands that deleted jobs in bulk, whether or not the jobs are back."""
+
+    events: Sequence[Event] = ()
+    is_complete: bool = True
+    """False if the search ran out of time."""
+    range_end: str = ""
+    """The last position of the chain that was current at the start of the searched period."""
+
+
+class Proven(Struct, frozen=True):
+    """The result of a test restore."""
+
+    differences: Sequence[str]
+    """How the restored data differs from the expected; empty if the test passed."""
+    description: str
+    """A summary of what was restored, or the headline for `differences`."""
+    values: Values
+
+
+class Accepted(Struct, frozen=True):
+    """The losses that were accepted as intended."""
+
+    lines: Sequence[str]
+    values: Values
+
+
+class Pruned(Struct, frozen=True):
+    """The objects that pruning removed, or would remove in a dry run."""
+
+    expired: Expired
+    warnings: Sequence[str]
+    """Why more is kept than was asked for."""
+
+
+class Backup(Protocol):
+    """A store with the backup of one server. Every method may raise `ArchiveError`."""
+
+    @property
+    def kind(self) -> Kind:
+        """How the server is backed up."""
+
+    @property
+    def store(self) -> Store:
+        """Where its objects are."""
+
+    def status(
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
+    ) -> Status:
+        """Compare the backup with `server`, or check only the store without one.
+
+        `advice` builds suggested commands.
+        """
+
+    def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
+        """Return the number of older points skipped, and the `last` (0: all), oldest first."""
+
+    def ranges(self) -> Ranges:
+        """Return the times that can be restored."""
+
+    def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
+        """Read each restore point in full. `tell` gets the parts read so far and their total."""
+
+    def deletions(self, since_ms: int, seconds: float) -> Deletions:
+        """Find bulk deletions since `since_ms`, for at most `seconds`. Exports show none."""
+
+    def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
+        """Remove the objects not needed to restore the last `days` days.
+
+        `agree` is called first, and raises to cancel.
+        """
+
+    def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
+        """Accept losses as intended, optionally only in `queues` or at `point`."""
+
+    def recording_damage(self) -> AbstractContextManager[None]:
+        """Record any damage that a restore in the block runs into, so that `status` fails."""

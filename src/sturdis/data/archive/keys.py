@@ -1,0 +1,202 @@
+"""The age keys of encrypted archives, as the environment names them.
+
+Like the credentials of a bucket, they are in variables: every store that a process opens gets them,
+and so does the child that proves the archive. `--key-file` and `--recipient` set those variables.
+"""
+
+import contextlib
+import importlib.util
+import os
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from sturdis.access import installation
+from sturdis.errors import MachineError, UsageError
+from sturdis.model import commands
+
+KEY_FILE_VARIABLE = "STURDIS_KEY_FILE"
+"""Names the key files, separated as in PATH."""
+
+KEY_VARIABLE = "STURDIS_KEY"
+"""Holds the content of a key file, for platforms that pass secrets in variables."""
+
+RECIPIENTS_VARIABLE = "STURDIS_RECIPIENTS"
+"""Holds more public keys to encrypt for, separated by commas or spaces."""
+
+LARGEST_FILE = 1 << 20
+
+_MAKE_ONE = "name a file that `age-keygen -o key` has written"
+
+
+@dataclass(frozen=True)
+class Keys:
+    """The keys that a process was given."""
+
+    secrets: Mapping[str, str] = field(repr=False)
+    """The secret keys, by their public keys."""
+    recipients: frozenset[str] = frozenset()
+    """More public keys, whose secret keys are elsewhere."""
+
+
+@contextlib.contextmanager
+def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -> Iterator[None]:
+    """Open stores with these keys during the block, in all threads of the process.
+
+    Args:
+        files: Files of `age-keygen`; by default, those that the environment names.
+        recipients: More public keys to encrypt for.
+
+    Raises:
+        UsageError: `usage.key`.
+    """
+    values = {RECIPIENTS_VARIABLE: ",".join(recipients)} if recipients else {}
+    if paths := [_absolute(file) for file in files]:
+        values[KEY_FILE_VARIABLE] = os.pathsep.join(paths)
+    before = {name: os.environ.get(name) for name in values}
+    if values:
+        load({**os.environ, **values})  # so that a mistake is found before anything has started
+    os.environ.update(values)
+    try:
+        with in_advice(paths, recipients):
+            yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+
+@contextlib.contextmanager
+def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator[None]:
+    """Add key files and recipients to the commands that are suggested during the block."""
+    before = [*commands.key_options]
+    files = (("--key-file", path) for path in paths)
+    # The variable may have been set for this command alone.
+    recipient_options = (
+        ("--recipient", key) for key in (*public_keys, *(recipients() if paths else ()))
+    )
+    commands.key_options[:] = dict.fromkeys((*before, *files, *recipient_options))
+    try:
+        yield
+    finally:
+        commands.key_options[:] = before
+
+
+def _absolute(file: str | os.PathLike[str]) -> str:
+    _refuse_secret("the name of the key file", os.fspath(file))
+    if not os.fspath(file):
+        raise _empty("--key-file")
+    path = str(Path(file).expanduser().absolute())
+    if os.pathsep in path:
+        raise _unusable(f"the key file {path}", f"its path has a {os.pathsep!r}", "move the file")
+    return path
+
+
+def key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+    """Return the paths of the key files that an environment names."""
+    paths = environ.get(KEY_FILE_VARIABLE, "").split(os.pathsep)
+    return tuple(_absolute(path) for path in paths if path)
+
+
+def recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+    """Return the public keys that an environment names."""
+    return tuple(environ.get(RECIPIENTS_VARIABLE, "").replace(",", " ").split())
+
+
+def load(environ: Mapping[str, str]) -> Keys | None:
+    """Load the keys that an environment names; None if it names none.
+
+    Raises:
+        UsageError: `usage.key`.
+        MachineError: `machine.unsupported`.
+    """
+    texts = {f"the key file {path}": _read(path) for path in key_files(environ)}
+    if environ.get(KEY_VARIABLE):
+        texts[KEY_VARIABLE] = environ[KEY_VARIABLE]
+    public_keys = recipients(environ)
+    if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
+        raise MachineError(
+            "machine.unsupported",
+            "encrypted archives need the package pyrage",
+            why="it has no wheel for musl, as on Alpine, so it is not installed there",
+            do="use a system with glibc, such as Debian; or build it: apk add build-base cargo, "
+            f"then {installation.install_beside('pyrage')}",
+        )
+    if texts:
+        secrets: dict[str, str] = {}
+        for source, text in texts.items():
+            secrets |= _secrets(source, text)
+        return Keys(secrets, frozenset(map(_recipient, public_keys)))
+    for name in (KEY_FILE_VARIABLE, KEY_VARIABLE):
+        if name in environ:  # a secret that did not arrive must not mean a backup in the clear
+            raise _empty(name)
+    if public_keys:
+        why = "the archiver reads its own archive, to resume and to prove it"
+        raise UsageError("usage.key", "a recipient needs a key too", why=why, do="add --key-file")
+    return None
+
+
+def _read(path: str) -> str:
+    source = f"the key file {path}"
+    try:
+        if not stat.S_ISREG(Path(path).stat().st_mode):
+            why = "it is not a regular file, and a key is read more than once"
+            raise _unusable(source, why, f"{_MAKE_ONE}, or put the key into {KEY_VARIABLE}")
+        with Path(path).open("rb") as file:
+            return file.read(LARGEST_FILE).decode("utf-8-sig", errors="replace")
+    except PermissionError as error:
+        raise _unusable(source, "permission denied", "let this user read it") from error
+    except OSError as error:
+        raise _unusable(source, error.strerror or str(error)) from error
+
+
+def _secrets(source: str, text: str) -> dict[str, str]:
+    """Parse a file of `age-keygen`. Errors never quote a line, which may be a secret."""
+    import pyrage
+
+    if text.lstrip().startswith(("age-encryption.org/", "-----BEGIN AGE")):
+        why = "it is encrypted itself"
+        raise _unusable(source, why, f'export {KEY_VARIABLE}="$(age -d FILE)"')
+    by_public_key = {}
+    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
+        if line.startswith("#"):
+            continue
+        try:
+            for word in line.split():  # a variable of a .env file has only one line
+                by_public_key[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
+        except (pyrage.IdentityError, UnicodeError):
+            kind = "a public key" if line.startswith("age1") else "something else"
+            why = f"line {number} is {kind}, and not a secret key (AGE-SECRET-KEY-1…)"
+            raise _unusable(source, why) from None
+    if not by_public_key:
+        raise _unusable(source, "it holds no key")
+    return by_public_key
+
+
+def _recipient(text: str) -> str:
+    import pyrage
+
+    _refuse_secret("a recipient", text)
+    try:
+        return str(pyrage.x25519.Recipient.from_str(text))
+    except (pyrage.RecipientError, UnicodeError):
+        do = "age-keygen -y FILE    prints the public key of a key file"
+        raise _unusable(f"the recipient {text}", "it is not a public key (age1…)", do) from None
+
+
+def _refuse_secret(source: str, text: str) -> None:
+    if "AGE-SECRET-KEY-" in text.upper():
+        do = f"pass a secret key in a file or in {KEY_VARIABLE}; a recipient begins with age1"
+        raise _unusable(source, "it is a secret key", do)
+
+
+def _empty(name: str) -> UsageError:
+    why = "it is empty; perhaps it came from a variable that is not set"
+    return _unusable(name, why, "give it a value, or leave it out for a plain archive")
+
+
+def _unusable(source: str, why: str, do: str = _MAKE_ONE) -> UsageError:
+    return UsageError("usage.key", f"{source} cannot be used", why=why, do=do)

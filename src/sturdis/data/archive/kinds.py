@@ -1,0 +1,25 @@
+"""Opens a backup. This is the only place that asks a store which kind it holds."""
+
+from collections.abc import Sequence
+
+from sturdis.data.archive.interface import Backup
+from sturdis.data.archive.layout import EXPORTS_MARKER
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.opening import open_store
+
+
+def open_backup(address: str, key_files: Sequence[str] = ()) -> Backup:
+    """Open the backup at an address. An empty store counts as a replication archive.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: `archive.store`.
+    """
+    store = open_store(address, key_files)
+    if stores.exists(store, EXPORTS_MARKER):
+        from sturdis.data.archive.exports.backup import ExportsBackup
+
+        return ExportsBackup(store)
+    from sturdis.data.archive.stream.backup import StreamBackup
+
+    return StreamBackup(store, address)

@@ -1,0 +1,302 @@
+"""The lease of a store: which archiver writes there, and on which schedule.
+
+`status` checks the schedule. If a second archiver writes its own record, the first one objects by
+writing its record back, and the second exits: docs/decisions/archive.md#one-archiver.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from threading import Event, RLock, Thread
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.local import clock
+from sturdis.data.archive import layout, schedule, segments
+from sturdis.data.archive.notices import MaintenanceFailed
+from sturdis.data.archive.schedule import Schedule
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError, SturdisError, suppress_codes
+from sturdis.model import formats
+from sturdis.model.bullmq import expectations
+
+POLL_SECONDS = 2.0
+"""Seconds between two reads of the record; one GET each costs 0.5 $ a month."""
+
+ANSWER_POLL_SECONDS = 0.25
+
+WATCH_SECONDS = 5.0
+"""How long an archive must stay unchanged before a server that looks the same may continue it.
+
+A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
+"""
+
+ANYONE = "*"
+"""The value of `answers` when the rival's record is encrypted, so that its id is unknown."""
+
+RELEASE_SECONDS = 2.0
+"""Longest wait at the end for a store that does not answer."""
+
+
+class ArchiverRecord(Struct, frozen=True):
+    """The content of `layout.ARCHIVER`."""
+
+    format: int = formats.FIRST
+    id: str = ""
+    generation: int = 0
+    """One more than in the record that it replaced, so the lower one was there first."""
+    answers: str = ""
+    """The id of a later archiver that must exit, because this one is still running."""
+    is_running: bool = False
+    """False once it was stopped; an archiver that is killed leaves it true."""
+    chain: str = ""
+    """The chain that it writes; empty if it has none yet."""
+    every_ms: int = 1000
+    """The longest time for which it holds a write before it stores it."""
+    proofs: Schedule | None = None
+    target: str = ""
+    """The address of a server that is exported, for advice; it has no password."""
+    unread: str = ""
+    """What the server had no room to send for the last export, which therefore failed."""
+    failure: str = ""
+    failed_ms: int = 0
+    """Why and when an export last failed for another reason. A later export makes that obsolete."""
+    expect: tuple[str, ...] = ()
+    """The expectations that name queues which are drained on purpose."""
+
+
+def read(store: Store) -> ArchiverRecord | None:
+    """Return the record; None if there is none, as with earlier releases, or it is damaged.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        FormatError: `format.newer`.
+    """
+    try:
+        content = b"".join(segments.decompress(layout.ARCHIVER, store.read(layout.ARCHIVER)))
+        formats.require_readable(layout.ARCHIVER, content)
+        return formats.decode(content, ArchiverRecord)
+    except ValueError:
+        return None
+    except ArchiveError as error:
+        if error.code == "archive.key":
+            encryption.require_key_early(store)  # the marker knows which key is needed
+        if error.code != "archive.damaged":
+            raise
+        return None
+
+
+def expected(store: Store) -> expectations.Expectations:
+    """Return the expectations that the archiver was given. Errors as for `read`."""
+    with suppress_codes("archive.key"):  # it was written for a key that was replaced
+        if record := read(store):
+            return expectations.parse(record.expect)
+    return expectations.Expectations()
+
+
+def other_writer(store: Store, why: str) -> ArchiveError:
+    """Return the error that another archiver writes to the store."""
+    return ArchiveError(
+        "archive.other_writer",
+        f"another archiver writes to {store}",
+        why=why,
+        do="stop one of them, or give each a folder or prefix of its own",
+    )
+
+
+def await_release(store: Store, stop: Event, seconds: float) -> None:
+    """Wait at most so long until the archiver of a store has recorded its stop."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline and not stop.wait(POLL_SECONDS / 2):
+        with suppress(ArchiveError):  # the next claim reports it
+            if not (read(store) or ArchiverRecord()).is_running:
+                return
+
+
+REPLACING = (
+    "let the credentials replace objects; on Google Cloud Storage that needs storage.objects.delete"
+)
+
+
+class Lease:
+    """Keeps the record of one archiver in the store. Failing to write it never stops a backup.
+
+    Args:
+        store: The archive's store.
+        is_able: Returns whether the archiver still works. If not, it yields to another.
+        warn: Called once if the store has the record but refuses to replace it.
+        expect: The team's expectations. Those of drains are published for `status` and `prune`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        is_able: Callable[[], bool] = lambda: True,
+        warn: Callable[[MaintenanceFailed], None] = lambda _notice: None,
+        expect: Sequence[str] = (),
+    ) -> None:
+        self._expect = expectations.of_drains(expect)
+        self._store, self._is_able, self._warn = store, is_able, warn
+        self._has_warned = False
+        self._lock = RLock()
+        self._record: ArchiverRecord | None = None
+        self._is_written = False
+        self.is_lost = False
+        """Whether another archiver has the store."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the record was stored, and no other archiver has objected."""
+        return self._is_written and not self.is_lost
+
+    @property
+    def proofs(self) -> Schedule | None:
+        """The schedule of test restores in the record."""
+        return self._record.proofs if self._record else None
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Answer other archivers during the block, and record the stop at its end."""
+        stop = Event()
+        thread = Thread(target=self._watch, args=(stop,), name="lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join(RELEASE_SECONDS)
+
+    def claim(self) -> bool:
+        """Write the record once. Return whether it replaced that of a possibly live archiver.
+
+        Raises:
+            ArchiveError: `archive.store`.
+        """
+        with self._lock:
+            if self._record is not None:
+                return False
+            try:
+                before = read(self._store) or ArchiverRecord()
+            except ArchiveError as error:
+                if error.code == "archive.store":
+                    raise
+                before = ArchiverRecord()  # such as one for a key that was replaced
+            # Keep the predecessor's schedule until this archiver is admitted.
+            record = replace(before, id=secrets.token_hex(8), generation=before.generation + 1)
+            self._write(replace(record, answers="", is_running=True, chain=""))
+            return before.is_running and self._is_written
+
+    def await_answer(self, stop: Event) -> None:
+        """Give an earlier archiver the time to object.
+
+        Raises:
+            ArchiveError: `archive.other_writer`.
+        """
+        deadline = time.monotonic() + WATCH_SECONDS
+        while time.monotonic() < deadline and not stop.wait(ANSWER_POLL_SECONDS):
+            self.confirm()
+
+    def confirm(self) -> None:
+        """Reread the record, and raise `archive.other_writer` if the lease is lost."""
+        self._poll()
+        self.require()
+
+    def require(self) -> None:
+        """Raise `archive.other_writer` if another archiver has the store."""
+        if self.is_lost:
+            raise other_writer(self._store, "it is running, and goes on")
+
+    def promise(
+        self,
+        chain: str,
+        every: float,
+        proof_seconds: float | None,
+        keep: float | None,
+        target: str = "",
+    ) -> None:
+        """Record the chain, the seconds between two segments and two proofs, and the retention."""
+        with self._lock:
+            if (record := self._record) is not None:
+                proofs = schedule.continued(record.proofs, proof_seconds, clock.now_ms(), keep)
+                record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
+                self._write(replace(record, proofs=proofs, expect=self._expect))
+
+    def record_round(self, failure: str, seconds: float = 0.0) -> None:
+        """Record why a scheduled test restore could not run, or how long it took."""
+        with self._lock, suppress(SturdisError):
+            if self._record is None or self._record.proofs is None:
+                return
+            last = None
+            if failure:
+                with suppress(ArchiveError):
+                    last = segments.last_proof(self._store)
+            proofs = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
+            self._write(replace(self._record, proofs=proofs.failed(failure, last)))
+
+    def record_unread(self, unread: str) -> None:
+        """Record what an export could not read; empty once one has read all."""
+        self._amend(unread=unread)
+
+    def record_failure(self, failure: str) -> None:
+        """Record why an export has just failed."""
+        self._amend(failure=failure, failed_ms=clock.now_ms())
+
+    def _amend(self, **changes: object) -> None:
+        with self._lock, suppress(SturdisError):
+            self.claim()
+            if self._record is not None:
+                self._write(replace(self._record, **changes))
+
+    def _watch(self, stop: Event) -> None:
+        while not stop.wait(POLL_SECONDS):
+            self._poll()
+        with self._lock:
+            with suppress(SturdisError):
+                if self._record and (stored := read(self._store)) and stored.id == self._record.id:
+                    self._write(replace(self._record, is_running=False))
+            self._record, self._is_written = None, False
+
+    def _poll(self) -> None:
+        with self._lock, suppress(SturdisError):
+            record = self._record
+            if record is None or self.is_lost:
+                return
+            try:
+                stored = read(self._store)
+            except ArchiveError as error:
+                if error.code == "archive.key" and self._is_able():
+                    segments.require_readable(self._store)  # or the other has taken over already
+                    self._write(replace(record, answers=ANYONE), is_forced=True)
+                return
+            if stored is None or stored == record:  # an emptied store must stay empty
+                return
+            if stored.id != record.id and stored.answers in (record.id, ANYONE):
+                self.is_lost = True
+            elif (stored.generation, stored.id) <= (record.generation, record.id):
+                self._write(record, is_forced=True)  # it was not stored, or was not seen
+            elif stored.is_running and stored.chain not in ("", record.chain):
+                self.is_lost = True  # it has begun another chain while this one was away
+            elif self._is_able():
+                self._write(replace(record, answers=stored.id), is_forced=True)
+
+    def _write(self, record: ArchiverRecord, *, is_forced: bool = False) -> None:
+        if self.is_lost or (record == self._record and self._is_written and not is_forced):
+            return
+        self._record = record
+        try:
+            self._store.upload(layout.ARCHIVER, segments.SnapshotUpload((formats.encode(record),)))
+            self._is_written = True
+        except ArchiveError as error:
+            self._warn_of_stale_record(error)
+
+    def _warn_of_stale_record(self, error: ArchiveError) -> None:
+        """Warn unless the store is down as a whole, which the archiver reports by itself."""
+        with suppress(SturdisError):
+            if not self._has_warned and read(self._store) is not None:
+                self._has_warned = True
+                what = f"{layout.ARCHIVER} could not be updated; archiving goes on"
+                why = f"{error.why}. Until it is, the backup's status may show an old schedule"
+                self._warn(MaintenanceFailed(what, why, REPLACING))

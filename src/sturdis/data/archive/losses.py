@@ -1,0 +1,371 @@
+"""Decides whether a server has lost jobs, and whether they are back.
+
+A job is known by its `timestamp`, the time at which it was added. A restore keeps that even under a
+new id, and a new job with a reused id has another: docs/decisions/archive.md#lost-jobs.
+
+A chain is a snapshot and the unbroken replication stream after it. A gap lies between two chains.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+
+from sturdis.data.archive import layout
+from sturdis.errors import UsageError
+from sturdis.model import address, commands
+from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.layout import SCHEDULED
+from sturdis.model.bullmq.queues import Queue, named
+from sturdis.model.bullmq.text import to_text
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+MARKS = b"sturdis:removed"
+"""Suffix of the hash in which a restore marks each job that it has put back."""
+
+EventId = tuple[int, ...]
+"""A stream entry's id as a sortable tuple; empty if there is none."""
+
+Cause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
+
+OF_ONE_QUEUE: tuple[Cause, ...] = ("obliterate", "drain", "del")
+"""The causes of loss that affect only one queue, unlike a flush or a restart."""
+
+Verdict = Literal["lost", "intact", "unknown"]
+
+
+class Marks(Struct, omit_defaults=True):
+    """Follows the hash `MARKS`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
+
+    A staged job has its hash, but is in no list yet. A field named TOKEN marks all jobs of that
+    merge as restored.
+    """
+
+    staged: set[tuple[bytes, int]] = set()
+    merging: dict[bytes, set[tuple[bytes, int]]] = {}
+
+    def read(self, fields: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
+        """Process fields of the hash, and yield the id and timestamp of each restored job."""
+        tokens = []
+        for mark, value in fields:
+            if (job := marked_job(mark)) is None:
+                tokens.append(mark)
+            elif value in (b"restored", b"replaced"):  # replaced: by one with its deduplication id
+                self.staged.discard(job)
+                yield job
+            elif value == b"staged" or value.startswith(b"merging "):
+                self.staged.add(job)
+                if token := value.partition(b" ")[2]:
+                    self.merging.setdefault(token, set()).add(job)
+        for token in tokens:
+            jobs = self.merging.pop(token, set())
+            self.staged -= jobs
+            yield from jobs
+
+
+class LostQueue(Struct, omit_defaults=True):
+    """The lost jobs of one queue that are not back yet."""
+
+    queue: Queue
+    last_event: EventId = ()
+    """The end of its events stream before the loss."""
+    by_timestamp: dict[int, int] = {}
+    """How many jobs with each timestamp are missing; jobs that are added in bulk share one."""
+    counted: set[tuple[bytes, int]] = set()
+    """Id and timestamp of the present jobs that share a timestamp with missing ones."""
+    schedulers: set[bytes] = set()
+    """The schedulers of lost jobs. A scheduler's loss ends when it adds any job again."""
+    marks: Marks = field(default_factory=Marks)
+    by_id: dict[bytes, int] = {}
+    """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
+    has_older_marks: bool = False
+    """Whether the hash `MARKS` survived the loss, so its marks may be of an earlier restore."""
+
+    @property
+    def jobs(self) -> int:
+        """How many are still missing."""
+        return sum(self.by_timestamp.values()) + len(self.by_id) + len(self.schedulers)
+
+    def add(self, job: bytes, timestamp: int) -> None:
+        """Count a job as lost."""
+        if scheduler := scheduler_of(job):
+            self.schedulers.add(scheduler)
+        else:
+            self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
+
+    def add_by_id(self, job: bytes, timestamp: int) -> None:
+        """Count a job as lost by its id, independently of others with the same timestamp."""
+        if scheduler := scheduler_of(job):
+            self.schedulers.add(scheduler)
+        else:
+            self.by_id[saved_id(job, timestamp)] = timestamp
+
+    def see(self, job: bytes, timestamp: int) -> None:
+        """Record that the server has a job, so that it is no longer missing."""
+        if scheduler := scheduler_of(job):
+            self.schedulers.discard(scheduler)
+            return
+        saved = (saved_id(job, timestamp), timestamp)
+        if saved in self.marks.staged:
+            return
+        if self.by_id.get(saved[0]) == timestamp:
+            del self.by_id[saved[0]]
+        if timestamp not in self.by_timestamp or saved in self.counted:
+            return
+        self.counted.add(saved)
+        self.by_timestamp[timestamp] -= 1
+        if not self.by_timestamp[timestamp]:
+            del self.by_timestamp[timestamp]
+
+    def see_marks(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
+        """Process fields of the hash `MARKS`. Call it before `see` for the same jobs."""
+        for job in self.marks.read(fields):
+            self.see(*job)
+
+    def clear(self) -> None:
+        """Mark all lost jobs as restored."""
+        self.by_timestamp, self.by_id, self.schedulers = {}, {}, set()
+
+
+def saved_id(job: bytes, timestamp: int) -> bytes:
+    """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
+    return job.removesuffix(b"-%d" % timestamp)
+
+
+def scheduler_of(job: bytes) -> bytes:
+    """Return the `repeat:NAME` prefix of a scheduler's job id; empty for any other job."""
+    return job.rpartition(b":")[0] if job.startswith(SCHEDULED) else b""
+
+
+def marked_job(mark: bytes) -> tuple[bytes, int] | None:
+    """Return id and timestamp in `ID@TIMESTAMP` or `ID@TIMESTAMP@FILE`; an id may contain `@`."""
+    prefix, _at, last = mark.rpartition(b"@")
+    job, at, timestamp = prefix.rpartition(b"@")
+    is_file = not last.isdigit() or (len(last) != len(timestamp) == len(b"1700000000000"))
+    if at and timestamp.isdigit() and is_file:
+        return job, int(timestamp)
+    return (prefix, int(last)) if prefix and last.isdigit() else None
+
+
+class Loss(Struct):
+    """A point of an archive after which the server lacked jobs."""
+
+    cause: Cause
+    chain: str
+    """The chain that has the jobs."""
+    position: str
+    """The last position that still has the jobs, as `restore --to` takes it."""
+    time_ms: int
+    next_chain: str
+    """The chain that goes on without them; after a deletion, the same one."""
+    keys_before: int = 0
+    keys_after: int = 0
+    most_keys: int = 0
+    """The highest key count since."""
+    queues: list[LostQueue] = []
+    unknown: str = ""
+    """Why it is uncertain whether jobs were lost; empty if they certainly were."""
+    is_partly_accepted: bool = False
+
+    @property
+    def offset(self) -> int:
+        """The replication offset of `position`."""
+        return int(self.position.rpartition(":")[2])
+
+
+class QuietLoss(Struct, frozen=True):
+    """Jobs that went in bulk without having completed, and raise no alarm."""
+
+    cause: str
+    position: str
+    time_ms: int
+    file: str
+    """The id in the marks that its restore leaves."""
+    queues: list[Queue]
+    jobs: int
+
+
+def file_of(history: str, offset: int) -> str:
+    """Return the id of the file that undoes an accident, given its last position."""
+    return hashlib.sha256(layout.position(history, offset).encode()).hexdigest()[:12]
+
+
+class Events(Struct, frozen=True):
+    """A summary of a queue's event stream after a reference entry."""
+
+    has_entry: bool = False
+    is_complete: bool = True
+    """Whether nothing since that entry's time was trimmed."""
+    ran: frozenset[bytes] = frozenset()
+    """Jobs from before that time which the queue has worked on since."""
+    was_cleaned: bool = False
+    """Whether a `clean` has removed jobs since; its event does not name them."""
+
+
+def events_since(
+    since: EventId, entries: Iterable[tuple[EventId, Mapping[bytes, bytes]]], *, is_untrimmed: bool
+) -> Events:
+    """Summarize the stream entries after the id `since`.
+
+    `entries` must begin at or before `since`, or else with the stream's oldest entry.
+    """
+    has_entry, is_complete = False, is_untrimmed
+    later = []
+    for entry, fields in entries:
+        has_entry |= entry == since
+        is_complete |= entry <= since
+        if entry > since:
+            kind = to_text(fields.get(b"event", b""))
+            later.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
+    was_cleaned = any(event.kind == "cleaned" for event in later)
+    return Events(has_entry, is_complete, ended(later if is_complete else ()), was_cleaned)
+
+
+class Comparison(Struct, kw_only=True):
+    """A comparison of one queue before and after a gap in the archive."""
+
+    exists: bool
+    counter_fell: bool
+    events: Events | None
+    """Its events since the gap began; None if it had no event stream, as in Bull."""
+    survivors: int = 0
+    """The number of jobs that it has both before and after the gap."""
+    gone: int = 0
+    has_reused_id: bool = False
+    """Whether the id counter has reassigned a missing job's id to a new job."""
+    lacks_job_not_due: bool = False
+    """Whether a job is gone that was delayed until after the gap."""
+    had_only_finished: bool = False
+    """Whether all its jobs before the gap were completed or failed."""
+    was_drained: bool = False
+    """Whether its events are complete, and a job is gone without a final event."""
+
+    @property
+    def went_on(self) -> bool:
+        """Whether its event stream continues from before the gap."""
+        return self.events is not None and self.events.has_entry
+
+    @property
+    def went_back(self) -> bool:
+        """Whether it has certainly been deleted, or put into an earlier state."""
+        lacks_event = self.events is not None and self.events.is_complete
+        signs = (not self.exists, self.counter_fell, self.has_reused_id, lacks_event)
+        return not self.went_on and any(signs)
+
+
+def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[Queue, Verdict]:
+    """Return for each queue whether the jobs that are gone were lost, or have left as usual.
+
+    Args:
+        queues: All queues that the server had before the gap.
+        is_same_history: Whether the server has kept its replication ID, and so has not restarted.
+    """
+    has_old_data = is_same_history or any(
+        comparison.survivors or comparison.went_on for comparison in queues.values()
+    )
+    # On a server that has kept its data, that is how a temporary queue ends: it is obliterated.
+    done = {
+        queue
+        for queue, comparison in queues.items()
+        if comparison.had_only_finished and has_old_data
+    }
+    went_back = any(
+        comparison.went_back for queue, comparison in queues.items() if queue not in done
+    )
+    verdicts: dict[Queue, Verdict] = {}
+    for queue, comparison in queues.items():
+        if comparison.was_drained:
+            verdicts[queue] = "lost"
+        elif comparison.went_on or not comparison.gone or queue in done:
+            verdicts[queue] = "intact"
+        elif comparison.went_back or (
+            not has_old_data and (went_back or comparison.lacks_job_not_due)
+        ):
+            verdicts[queue] = "lost"
+        else:
+            verdicts[queue] = "intact" if has_old_data and not went_back else "unknown"
+    return verdicts
+
+
+def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
+    """Return the lost queues that a user names; a name without a prefix means any prefix.
+
+    If nothing is lost, any name is allowed: a script may run `archive accept` after every drain.
+
+    Raises:
+        UsageError: `usage`: a named queue has lost no jobs.
+    """
+    queues, selected = list(dict.fromkeys(lost)), set[Queue]()
+    for name in names if queues else ():
+        base = named(name).base
+        matches = [queue for queue in queues if queue.base == base]
+        matches = matches or [queue for queue in queues if queue.name == name]
+        if not matches:
+            listed = units.listed([queue.short for queue in queues], 8)
+            raise UsageError(
+                "usage",
+                f"no lost jobs of {name} are kept, so nothing was accepted",
+                why=f"those of {listed} are",
+                do=f"name one of the queues that `{sturdis()} archive status` shows",
+            )
+        selected.update(matches)
+    return selected
+
+
+def require_point(point: str | None, points: Sequence[str]) -> None:
+    """Refuse a `--to` value that is not among the losses' `points`. None selects every loss.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if point is not None and point not in points:
+        raise UsageError(
+            "usage",
+            f"no lost jobs are kept at {point}, so nothing was accepted",
+            why=f"those at {units.listed(points, 5)} are" if points else "no loss is known",
+            do=f"copy the --to that `{sturdis()} archive status` shows with the loss",
+        )
+
+
+def target_for(target: str, lost: Iterable[Queue]) -> str:
+    """Return a target address that covers the databases of the lost queues."""
+    return address.covering(target, {queue.db or 0 for queue in lost})
+
+
+def digest(*words: object) -> str:
+    """Return a hash of the arguments as 16 hex digits, for use in an object name."""
+    return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
+
+
+def advice(
+    store: str, point: str, target: str, only: Sequence[Queue] = (), options: Sequence[str] = ()
+) -> str:
+    """Return the commands that restore the jobs of all queues or `only` some, or give them up.
+
+    `options` are those with which `target` is reached.
+    """
+    restore = restore_command(store, only, (target, *options), (point, "--only"))
+    accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
+    return alternatives(restore, accept)
+
+
+def restore_command(
+    store: str, queues: Sequence[Queue], into: Sequence[str], to: Sequence[str]
+) -> str:
+    """Return the restore of some queues or all, given the words after `--into` and `--to`."""
+    which = _queue_options(queues) or ["--all-queues"]
+    return commands.restore(store, which, into, to)
+
+
+def _queue_options(queues: Sequence[Queue]) -> list[str]:
+    bases = dict.fromkeys(queue.base for queue in queues)
+    return [word for base in bases for word in ("--queue", base)]
+
+
+def alternatives(restore: str, accept: str) -> str:
+    """Return two commands on a line each, so that pasting both runs only the first."""
+    return f"{restore}\nor, if the loss is intended: {accept}"

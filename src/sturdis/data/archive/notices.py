@@ -1,0 +1,203 @@
+"""The events that an archiver reports."""
+
+from msgspec import Struct
+
+from sturdis.data.archive.layout import Proof
+
+
+class Position(Struct, frozen=True):
+    """The end of the stored stream, where the next segment continues."""
+
+    chain: str
+    history: str
+    number: int
+    """The number of the next segment."""
+    offset: int
+    db: int
+    time_ms: int
+    previous: str
+
+
+class SnapshotBegun(Struct, frozen=True):
+    """A full resync has started; the archive lags until its snapshot is stored."""
+
+    server: str
+    keys: int
+
+
+class Unguarded(Struct, frozen=True):
+    """The store has no atomic create, so two archivers could overwrite each other."""
+
+    store: str
+
+
+class RestoreLimited(Struct, frozen=True):
+    """A restore of this archive needs more than this machine has, or is not exact."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Followed(Struct, frozen=True):
+    """The archiver is in sync: every write from now on is archived."""
+
+    server: str
+    anew: bool
+    """Whether it took a full resync."""
+    time_ms: int
+    chain: str
+    """The chain that gets the writes."""
+
+
+class Interrupted(Struct, frozen=True):
+    """The archive lags because of an error that is being retried."""
+
+    what: str
+    why: str
+
+
+class Recovered(Struct, frozen=True):
+    """The archive has caught up after an interruption."""
+
+    seconds: float
+    """The length of the interruption."""
+
+
+class Stored(Struct, frozen=True):
+    """A segment is stored."""
+
+    position: Position
+
+
+class Failed(Struct, frozen=True):
+    """The archiver has stopped because of an error that a retry does not fix."""
+
+    what: str
+    why: str
+    do: str
+
+
+class ServerRestored(Struct, frozen=True):
+    """A server that had lost its data was restored."""
+
+    keys: int
+    """The number of keys in database 0."""
+    time_ms: int
+    """The restore point."""
+    paused: bool
+    """Whether its queues are paused: later writes were lost with its volume."""
+
+
+class Proven(Struct, frozen=True):
+    """The archive was restored and compared with the live server."""
+
+    proof: Proof
+
+
+class Renewed(Struct, frozen=True):
+    """A new snapshot is stored; restores start from it."""
+
+    time_ms: int
+    """The point in time that it holds."""
+    size: int
+
+
+class Removed(Struct, frozen=True):
+    """Objects older than the retention were pruned."""
+
+    objects: int
+    size: int
+    since_ms: int
+    """Every restore point from this time on stays."""
+
+
+class NotRenewed(Struct, frozen=True):
+    """The snapshot or the pruning after a proof failed."""
+
+    what: str
+    why: str
+
+
+class RestoreFailed(Struct, frozen=True):
+    """A server that replicates the archive did not get all of it, and will retry."""
+
+    what: str
+    why: str
+
+
+class Shrunk(Struct, frozen=True):
+    """The server lacks jobs that the archive holds, or came back with far fewer keys."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Unbounded(Struct, frozen=True):
+    """The server has lost the settings that enforce `--max-loss`."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Scheduled(Struct, frozen=True):
+    """Maintenance will prune the archive."""
+
+    every_seconds: float
+    keep_seconds: float
+
+
+class MaintenanceFailed(Struct, frozen=True):
+    """A scheduled proof, snapshot or prune did not happen; archiving goes on."""
+
+    what: str
+    why: str
+    do: str
+
+
+class Waiting(Struct, frozen=True):
+    """Another archiver has the store, and this one waits for its end."""
+
+    seconds: float
+
+
+class HeartbeatFailed(Struct, frozen=True):
+    """The outside monitor could not be called."""
+
+    why: str
+
+
+class Encrypted(Struct, frozen=True):
+    """The archiver encrypts what it stores."""
+
+    recipients: tuple[str, ...]
+    """Public keys."""
+    dropped: tuple[str, ...]
+    """The previous archiver's recipients, which cannot decrypt anything stored from now on."""
+
+
+Notice = (
+    Unguarded
+    | Encrypted
+    | RestoreLimited
+    | SnapshotBegun
+    | Followed
+    | Interrupted
+    | Recovered
+    | Stored
+    | Failed
+    | ServerRestored
+    | Proven
+    | Renewed
+    | Removed
+    | NotRenewed
+    | RestoreFailed
+    | Shrunk
+    | Unbounded
+    | Scheduled
+    | MaintenanceFailed
+    | Waiting
+    | HeartbeatFailed
+)

@@ -1,0 +1,126 @@
+"""`archive prune`: remove the objects that no restore point within the retention needs."""
+
+from collections.abc import Callable, Iterable
+
+from msgspec import Struct
+
+from sturdis.access.local import clock
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import retention
+from sturdis.data.archive.stream.loss import review, shrinkage
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.errors import suppress_codes
+
+DAY_MS = 86_400_000
+
+
+class Kept(Struct, frozen=True):
+    """Objects that stay although they are older than the retention."""
+
+    why: str
+    objects: tuple[str, ...]
+
+
+class Expired(Struct, frozen=True):
+    """The objects that are not needed to restore any point within the retention period."""
+
+    since_ms: int
+    """Every restore point from this time on stays."""
+    objects: tuple[str, ...]
+    size: int
+    held_by: Shrinkage | None = None
+    """The earliest open loss that keeps older objects from being pruned, if any."""
+    kept: tuple[Kept, ...] = ()
+    """Expired objects that stay because they cannot be read, or are of another server."""
+
+
+def prune(
+    address: str, days: float, agree: Callable[[Expired], None], *, dry_run: bool = False
+) -> Expired:
+    """Remove the objects that are not needed to restore any point of the last `days` days.
+
+    Args:
+        address: The store's address.
+        days: The retention.
+        agree: Called with the plan; raises to cancel.
+        dry_run: Return the plan, and remove nothing.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: As for `remove_expired`.
+    """
+    since = clock.now_ms() - round(days * DAY_MS)
+    return remove_expired(open_store(address), since, agree, dry_run=dry_run)
+
+
+def remove_expired(
+    store: Store, since: int, agree: Callable[[Expired], None], *, dry_run: bool = False
+) -> Expired:
+    """Remove the objects that are not needed to restore any point from `since` (Unix ms) on.
+
+    Chains that cannot be read or are of a server at another address stay, and so does the last
+    point before each data loss. Nothing is removed if the oldest snapshot that remains is damaged.
+
+    Raises:
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
+    """
+    # Use one fresh listing throughout, so that only reviewed objects are removed.
+    objects = store.objects()
+    chains, sizes = segments.chains(store, objects), dict(objects)
+    reviewed = shrinkage.reviewed(store, sizes)
+    all_losses = shrinkage.listed(store, chains, reviewed)
+    open_losses = [loss for loss in all_losses if loss.time_ms <= since]
+    held_by = next(iter(open_losses), None)
+    # Just before, since a snapshot with the time of a flush comes after it.
+    since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
+    encryption.require_current_key(store)
+    exempt = unreadable(store, retention.expired(tuple(sizes), chains, since))
+    chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
+    oldest = retention.oldest_snapshot_to_keep(chains, since)
+    if oldest is None:
+        return Expired(since, (), 0, held_by, exempt)
+    chain, snapshot = oldest
+    record = segments.read_record(store, chain, snapshot)
+    expired = retention.expired(tuple(sizes), chains, since)
+    for candidate in chains:
+        if candidate.snapshots and (address := _address(store, candidate)) != record.address:
+            why = f"is of another server, {address}" if address else "cannot be read"
+            if foreign := tuple(name for name in expired if name.startswith(f"{candidate.name}/")):
+                exempt += (Kept(f"{candidate.name} {why}", foreign),)
+    staying = {name for group in exempt for name in group.objects}
+    uncertain = tuple(f"{loss.held_chain}/" for loss in open_losses if loss.unknown)
+    names = tuple(name for name in expired if not (name in staying or name.startswith(uncertain)))
+    plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, exempt)
+    if names and not dry_run:
+        for _chunk in segments.read_snapshot(store, chain, snapshot, record):
+            pass  # checks its hash
+        agree(plan)
+        if reviewed.losses or reviewed.explained or layout.REVIEW in sizes:
+            review.save(store, reviewed)  # the chains that it compared may be about to be removed
+        for name in names:
+            store.remove(name)
+    return plan
+
+
+def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
+    """Group the objects that cannot be decrypted by the key that they need."""
+    by_reason: dict[str, list[str]] = {}
+    for name in names:
+        if period := encryption.locked(store, name):
+            by_reason.setdefault(key_periods.lacking(period), []).append(name)
+    return tuple(
+        Kept(f"they cannot be read, as {why}", (*group,)) for why, group in by_reason.items()
+    )
+
+
+def _address(store: Store, chain: Chain) -> str | None:
+    """Return the address of a chain's server; None if no record of its snapshots can be read."""
+    for place in chain.snapshots:
+        with suppress_codes(*UNREADABLE):
+            return segments.read_record(store, chain, place).address
+    return None

@@ -1,0 +1,74 @@
+"""Checks whether an archiver's scheduled test restores (proofs) are actually running."""
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.errors import ServerError, SturdisError
+from sturdis.text import units
+
+GRACE_MS = 60_000
+
+TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
+"""Error codes that are not recorded: `status` sees them itself, and the proof is retried."""
+
+_NO_SERVER = "install the archived release of the server, or name it with the archiver's --server"
+_NEEDING_A_SERVER = ("data.newer_server", "data.not_proven")
+
+
+class Schedule(Struct, frozen=True):
+    """How often an archive is to be proven, and why the last attempt could not run."""
+
+    every_ms: int
+    since_ms: int
+    """When proofs were first scheduled. A restart of the archiver does not move it."""
+    took_ms: int = 0
+    """How long the last round took, rounded down to whole minutes."""
+    failure: str = ""
+    failed_after_ms: int = 0
+    """The time of the last proof before `failure`. Any later proof makes `failure` obsolete."""
+    keep_ms: int = 0
+    """The retention that is applied after each proof; 0 disables pruning."""
+
+    def failed(self, failure: str, last: Proof | None) -> "Schedule":
+        """Return a copy that records a failure after the proof `last`."""
+        return replace(self, failure=failure, failed_after_ms=last.time_ms if last else 0)
+
+    def problem(self, last: Proof | None, now_ms: int) -> str:
+        """Return why proofs are not happening; empty if they are."""
+        proven_ms = last.time_ms if last else 0
+        if self.failure and proven_ms <= self.failed_after_ms:
+            return f"the scheduled proof cannot run, so nothing is pruned: {self.failure}"
+        # One round may be missed, since a server or a store that is away for a moment costs one.
+        since_ms = max(self.since_ms, proven_ms)
+        if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
+            return ""
+        return (
+            f"a proof is overdue: one is due every {units.lasting(self.every_ms / 1000)}, and none "
+            f"has run since {shown_time(since_ms)}; read the archiver's messages"
+        )
+
+
+def continued(
+    before: Schedule | None, seconds: float | None, now_ms: int, keep: float | None = None
+) -> Schedule | None:
+    """Carry a schedule over to an archiver that proves every `seconds`; None if never."""
+    if seconds is None:
+        return None
+    every_ms, keep_ms = round(1000 * seconds), round(1000 * (keep or 0))
+    before = before or Schedule(every_ms, now_ms)
+    since_ms = min(before.since_ms, now_ms)
+    return replace(before, every_ms=every_ms, since_ms=since_ms, keep_ms=keep_ms)
+
+
+def failure_of(error: SturdisError) -> str:
+    """Describe an error that keeps proofs from running, with advice; "" if it is transient."""
+    if error.code in TRANSIENT:
+        return ""
+    # This is stored, and the error's own advice may be a command that runs only where it arose.
+    remedy = "read the archiver's messages"
+    if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
+        remedy = _NO_SERVER
+    elif error.code == "target.not_allowed":
+        remedy = error.do  # it names the rights
+    return " ".join(f"{error.what}: {error.why}; {remedy}".split())

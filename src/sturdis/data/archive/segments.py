@@ -1,0 +1,519 @@
+"""Reads and writes the objects of an archive, and verifies their checksums and hashes.
+
+A segment is a piece of the replication stream, and a chain is a snapshot with the segments after
+it. A record holds a snapshot's metadata. The marker is the object that identifies an archive.
+"""
+
+import contextlib
+import hashlib
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import msgspec
+import zstandard
+from msgspec import UNSET
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import (
+    Chain,
+    ChainEnd,
+    Marker,
+    Place,
+    Proof,
+    Segment,
+    SegmentHead,
+    SegmentObject,
+    SnapshotRecord,
+)
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.errors import ArchiveError
+from sturdis.model import formats
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+LEVEL = 3
+"""The zstd level: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
+
+
+SLICE = 8 << 10
+"""Compressed bytes that are decompressed at once: a megabyte of them can become a gigabyte."""
+
+CHUNK = 1 << 20
+
+
+def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
+    """Return a compressed segment, and the hash that its successor refers to."""
+    return compress_segment(head, (body,))
+
+
+def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, str]:
+    """Like `packed_segment`, for a body in chunks, without joining them first."""
+    stream = SnapshotUpload(itertools.chain((head.line(),), body))
+    return b"".join(stream), stream.sha256
+
+
+def packed_record(record: SnapshotRecord) -> bytes:
+    """Return a compressed snapshot record."""
+    return _compress(msgspec.json.encode(record))
+
+
+def packed_marker(owner: str = "") -> bytes:
+    """Return the marker object; `owner` is the only server that may be archived there."""
+    return msgspec.json.encode(Marker(server=owner or UNSET))
+
+
+def store_proof(store: Store, proof: Proof) -> None:
+    """Store the result of a test restore.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    store.create(proof.name, _compress(msgspec.json.encode(proof)))
+
+
+def last_proof(store: Store) -> Proof | None:
+    """Return the result of the last test restore; None if there is none yet.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    names = [name for name, _size in store.objects(layout.PROOFS)]
+    if not names:
+        return None
+    try:
+        content = b"".join(decompress(names[-1], store.read(names[-1])))
+        return msgspec.json.decode(content, type=Proof)
+    except msgspec.MsgspecError as error:
+        raise layout.damaged(names[-1], str(error)) from error
+
+
+def _compress(content: bytes) -> bytes:
+    return zstandard.ZstdCompressor(LEVEL, write_checksum=True).compress(content)
+
+
+def packed_together(contents: Iterable[bytes]) -> bytes:
+    """Return compressed segments as one compressed object."""
+    chunks = (chunk for content in contents for chunk in decompress("a segment", (content,)))
+    return b"".join(SnapshotUpload(chunks))
+
+
+def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segment, ...]:
+    """Return the segments of an object.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    name = chain.segment(stored)
+    return tuple(_parse_object(name, stored, store.read(name)))
+
+
+def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
+    """Return the last segment of an object, without holding the others in memory.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    name = chain.segment(stored)
+    return deque(_parse_object(name, stored, store.read(name)), maxlen=1)[0]
+
+
+def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) -> Iterator[Segment]:
+    count = 0
+    for line, head, body in layout.split_stream(name, decompress(name, content)):
+        digest = hashlib.sha256(line)
+        digest.update(body)
+        count += 1
+        yield Segment(head, body, digest.hexdigest())
+    if count != stored.count:
+        raise layout.damaged(name, f"it has {count} segments")
+
+
+AT_ONCE = 8
+"""Objects that are downloaded concurrently: most are small, and a bucket is far away."""
+
+AHEAD_BYTES = 16 << 20
+"""Compressed bytes that are downloaded ahead of the reader."""
+
+SMALL_OBJECT = 8 << 20
+"""Uncompressed bytes of an object up to which it is checked and read in one pass."""
+
+
+def _download(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject]
+) -> Iterator[tuple[SegmentObject, list[bytes]]]:
+    """Yield each object with its compressed content, in order."""
+    pool = ThreadPoolExecutor(AT_ONCE, "segments")
+    ahead: deque[tuple[SegmentObject, Future[list[bytes]]]] = deque()
+    try:
+        for stored in objects:
+            ahead.append((stored, pool.submit(list, store.read(chain.segment(stored)))))
+            while len(ahead) >= AT_ONCE or sum(pending.size for pending, _ in ahead) > AHEAD_BYTES:
+                first, content = ahead.popleft()
+                yield first, content.result()
+        for stored, content in ahead:
+            yield stored, content.result()
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def read_objects(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject]
+) -> Iterator[tuple[Segment, ...]]:
+    """Yield the segments of each object. `read_segments` needs less memory.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    for stored, content in _download(store, chain, objects):
+        yield tuple(_parse_object(chain.segment(stored), stored, content))
+
+
+def read_segments(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject]
+) -> Iterator[Segment]:
+    """Yield the segments of objects, one in memory at a time.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    for stored, content in _download(store, chain, objects):
+        yield from _parse_verified(chain.segment(stored), stored, content)
+
+
+def read_intact(
+    store: Store, chain: Chain, skipped: Callable[[SegmentObject], None] = lambda _object: None
+) -> Iterator[Segment]:
+    """Yield the segments of a chain; an object that is damaged is passed to `skipped`.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    remaining, number = chain.segments, 0
+    while remaining:
+        try:
+            for segment in read_segments(store, chain, remaining):
+                number = segment.head.number + 1
+                yield segment
+        except ArchiveError as error:
+            if error.code != "archive.damaged":
+                raise
+            unread = (
+                tuple(stored for stored in remaining if stored.behind > number) or remaining[-1:]
+            )
+            skipped(unread[0])
+            remaining = unread[1:]
+        else:
+            return
+
+
+def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> Iterator[Segment]:
+    """Yield segments only after the checksum at the end of their object has matched."""
+    buffered, size = [], 0
+    segments = _parse_object(name, stored, content)
+    for segment in segments:
+        buffered.append(segment)
+        size += len(segment.body)
+        if size > SMALL_OBJECT and len(buffered) < stored.count:
+            deque(decompress(name, content), maxlen=0)
+            break
+    while buffered:
+        yield buffered.pop(0)
+    yield from segments
+
+
+def read_chained(
+    store: Store, chain: Chain, objects: Sequence[SegmentObject], number: int, before: ChainEnd
+) -> Iterator[Segment]:
+    """Yield segments from a number on, each checked against the one before it.
+
+    Args:
+        store: The archive's store.
+        chain: The chain of the segments.
+        objects: The objects that hold them, in order.
+        number: The first segment; earlier ones in a merged object are skipped.
+        before: The end that the first segment must continue.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    for stored, content in _download(store, chain, objects):
+        name = chain.segment(stored)
+        verified = _parse_verified(name, stored, content)
+        for segment in itertools.islice(verified, max(0, number - stored.number), None):
+            layout.require_successor(name, segment.head, number, before)
+            yield segment
+            before = ChainEnd(segment.head.end, segment.sha256)
+            number += 1
+
+
+def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
+    """Return the record of a snapshot.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    name = chain.record(place)
+    try:
+        return msgspec.json.decode(
+            b"".join(decompress(name, store.read(name))), type=SnapshotRecord
+        )
+    except msgspec.MsgspecError as error:
+        raise layout.damaged(name, str(error)) from error
+
+
+def read_snapshot(
+    store: Store, chain: Chain, place: Place, record: SnapshotRecord
+) -> Iterator[bytes]:
+    """Yield a snapshot, and raise at its end if its hash does not match.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    name, digest = chain.snapshot(place), hashlib.sha256()
+    for chunk in decompress(name, store.read(name)):
+        digest.update(chunk)
+        yield chunk
+    if digest.hexdigest() != record.sha256:
+        raise layout.damaged(name, "its hash does not match its record")
+
+
+def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the content of one zstd frame, in chunks of about `CHUNK` at most."""
+    decompressor = zstandard.ZstdDecompressor().decompressobj()
+    try:
+        for number, chunk in enumerate(chunks):
+            if number == 0:
+                encryption.refuse_encrypted(name, chunk)
+            parts, size = [], 0
+            for at in range(0, len(chunk), SLICE):
+                if decompressor.eof:
+                    raise layout.damaged(name, "it has trailing bytes")
+                parts.append(decompressor.decompress(chunk[at : at + SLICE]))
+                size += len(parts[-1])
+                if size >= CHUNK or (size and at + SLICE >= len(chunk)):
+                    yield b"".join(parts)
+                    parts, size = [], 0
+    except zstandard.ZstdError as error:
+        raise layout.damaged(name, str(error)) from error
+    if not decompressor.eof:
+        raise layout.damaged(name, "it is truncated")
+    if decompressor.unused_data:
+        raise layout.damaged(name, "it has trailing bytes")
+
+
+class SnapshotUpload:
+    """Compresses a stream while it is iterated; its size and hash are known at the end."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = chunks
+        self._hash = hashlib.sha256()
+        self.size = 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        compressor = zstandard.ZstdCompressor(LEVEL, write_checksum=True).compressobj()
+        for chunk in self._chunks:
+            self._hash.update(chunk)
+            self.size += len(chunk)
+            if packed := compressor.compress(chunk):
+                yield packed
+        yield compressor.flush()
+
+    @property
+    def sha256(self) -> str:
+        """The hash of the uncompressed bytes so far."""
+        return self._hash.hexdigest()
+
+
+def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tuple[Chain, ...]:
+    """Return the chains of an archive, the oldest first, even if its marker is lost.
+
+    `objects` is a listing of the whole store, if the caller has just made one.
+
+    Raises:
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
+    """
+    objects = store.objects() if objects is None else objects
+    _refuse_exports(store, objects)
+    parsed = layout.chains(objects)
+    if any(name == layout.MARKER for name, _size in objects):
+        try:
+            require_readable(store)
+        except ArchiveError as error:
+            if error.code != "archive.damaged" or not parsed:
+                raise
+    elif not parsed:
+        raise ArchiveError(
+            "archive.none",
+            f"there is no archive at {store}",
+            why=f"it has no object {layout.MARKER}"
+            + (f", but {len(objects)} others" if objects else ""),
+            do=f"{PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}    starts one",
+        )
+    return parsed
+
+
+def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
+    if any(name == layout.EXPORTS_MARKER for name, _size in objects):
+        restore = PLAIN.sturdis("restore", str(store), "--queue", "QUEUE", "--into", "TARGET")
+        raise ArchiveError(
+            "archive.foreign",
+            f"{store} holds periodic exports, and this needs an archive of every write",
+            why="exports have only the queues, and nothing of the time between two of them",
+            do=f"{restore}    restores a queue; "
+            "`archive list` shows the exports, and `archive run --exports` adds to them",
+        )
+
+
+def require_readable(store: Store, owner: str = "") -> None:
+    """Refuse an archive of another format, or of another server than `owner`, if that is known.
+
+    Raises:
+        ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.key`, `archive.damaged`;
+            `archive.store`.
+    """
+    content = b"".join(store.read(layout.MARKER))
+    known = key_periods.known_format(content)
+    if (version := formats.version_of(content)) > known:
+        raise ArchiveError(
+            "archive.foreign",
+            f"the archive at {store} was written by a newer Sturdis",
+            why=f"it has format {version}, and this release reads format {known}",
+            do="upgrade Sturdis, and run the command again",
+        )
+    try:
+        marker = msgspec.json.decode(content, type=Marker)
+    except msgspec.MsgspecError as error:
+        raise layout.damaged(layout.MARKER, str(error)) from error
+    encryption.require_key(store, layout.MARKER, content)
+    if marker.format != known:
+        raise ArchiveError(
+            "archive.foreign",
+            f"the archive at {store} has format {marker.format}",
+            why=f"this release of Sturdis reads format {layout.VERSION}",
+            do="use the release that wrote it, or a newer one",
+        )
+    if owner and marker.server != owner:
+        whose = f"it is that of {marker.server}" if marker.server else "it does not say whose it is"
+        raise ArchiveError(
+            "archive.not_ours",
+            f"the archive at {store} is not known to be that of this server",
+            why=f"{whose}, and this is {owner}: its jobs would run twice",
+            do=f"name an empty place; if the other is gone, `{sturdis()} restore` brings its jobs "
+            "over",
+        )
+
+
+def require_whole(store: Store, name: str) -> None:
+    """Check by a listing that a chain can be restored to its end, if the store answers.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    for _attempt in range(2):  # a listing may overlap a prune
+        try:
+            missing = first_missing(store.objects(), name)
+        except ArchiveError:
+            return
+        if not missing:
+            return
+    raise stores.lacking(str(store), missing)
+
+
+def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
+    """Name the first missing object of a chain, or "". Segments before `number` must exist."""
+    if not any(object_name == layout.MARKER for object_name, _size in objects):
+        return layout.MARKER
+    matching = layout.chains(entry for entry in objects if entry[0].startswith(name))
+    if not matching or not matching[0].snapshots:
+        return f"the snapshot of {name}"
+    chain = matching[0]
+    following = max((chain.snapshots[-1].number, *(last.behind for last in chain.segments[-1:])))
+    missing = chain.missing() or range(following, number)
+    return f"segment {missing[0]} of {name}" if missing else ""
+
+
+def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
+    """Open an archive for writing and return its chains; an empty store gets a marker.
+
+    Args:
+        store: The archive's store.
+        owner: The only server that may be archived there; empty allows any.
+
+    Raises:
+        ArchiveError: `archive.foreign`: something else is there; `archive.not_ours`;
+            `archive.store`.
+    """
+    objects = store.objects()
+    _refuse_exports(store, objects)
+    if not objects:
+        with contextlib.suppress(ExistsError):  # another archiver was faster
+            store.create(layout.MARKER, packed_marker(owner))
+            return ()
+        objects = store.objects()
+    names = [name for name, _size in objects]
+    if layout.MARKER not in names:
+        raise ArchiveError(
+            "archive.foreign",
+            f"{store} holds something else",
+            why=f"found {units.listed(names, 3)}, and no {layout.MARKER}",
+            do="name an empty folder or prefix",
+        )
+    require_readable(store, owner)
+    return layout.chains(objects)
+
+
+def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, ChainEnd] | None:
+    """Return a chain's last header or record, and its end; None if it has no snapshot.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    if not chain.snapshots:
+        return None
+    if chain.segments and chain.segments[-1].behind >= chain.snapshots[-1].number:
+        last = read_last(store, chain, chain.segments[-1])
+        return last.head, ChainEnd(last.head.end, last.sha256)
+    record = read_record(store, chain, chain.snapshots[-1])
+    return record, record.link
+
+
+def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
+    """Return the replication IDs of a chain at an offset: two where a replica was promoted.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    histories = set()
+    for stored in reversed(
+        [segment for segment in chain.segments if segment.place.offset <= offset][-2:]
+    ):
+        name = chain.segment(stored)
+        # Not to the end of a merged object: whoever uses its segments checks it.
+        for segment in _parse_object(name, stored, store.read(name)):
+            if segment.head.start <= offset <= segment.head.end:
+                histories.add(segment.head.history)
+            if segment.head.end > offset:
+                break
+        if stored.place.offset < offset:  # so the object before it ends earlier
+            break
+    for place in chain.snapshots:
+        if place.offset == offset:
+            histories.add(read_record(store, chain, place).history)
+    return frozenset(histories)
+
+
+def end_place(store: Store, chain: Chain) -> Place:
+    """Return where a chain ends: the place that its next segment would have.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    if not chain.segments or chain.segments[-1].behind <= chain.last.number:
+        return chain.last
+    head = read_last(store, chain, chain.segments[-1]).head
+    return Place(head.number + 1, head.end, head.time_ms)

@@ -1,0 +1,196 @@
+"""Finds the endpoint, region, CA and credentials of a bucket, in the order of the AWS CLI.
+
+obstore reads the AWS_… variables, web identity tokens and the container and instance roles itself.
+This module adds what it lacks: profiles, and a private certificate authority.
+"""
+
+import configparser
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from sturdis.data.archive.stores.bucket_settings import (
+    SettingsError,
+    check_endpoint,
+    check_variables,
+)
+
+if TYPE_CHECKING:
+    from obstore.store import S3Credential
+
+PROCESS_SECONDS = 60.0
+"""Timeout of a program that prints credentials."""
+
+DEFAULT_REGION = "us-east-1"
+"""The region that obstore assumes if none is configured."""
+
+_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE")
+_WEB_IDENTITY = ("web_identity_token_file", "role_arn", "role_session_name")
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The arguments of a bucket's client that the environment alone does not give."""
+
+    config: Mapping[str, str]
+    allow_http: bool
+    ca: bytes | None
+    credentials: "Callable[[], S3Credential] | None" = field(repr=False)
+    """Supplies the credentials; None lets obstore find them itself."""
+    endpoint: str = ""
+    """The URL of the S3 service; empty for Amazon's."""
+    region: str = DEFAULT_REGION
+    """The region that requests are signed for."""
+
+
+def settings(environ: Mapping[str, str]) -> Settings:
+    """Return the settings of the variables and of the profile; variables win.
+
+    Raises:
+        SettingsError: The profile or the CA file is missing or cannot be read.
+    """
+    check_variables(environ, "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+    name = environ.get("AWS_PROFILE") or environ.get("AWS_DEFAULT_PROFILE")
+    has_credentials = any(map(environ.get, _CREDENTIAL_VARIABLES))
+    # With credentials in variables, a default profile may be of another provider.
+    profile = {} if has_credentials and not name else _read_profile(environ, name)
+    config = {}
+    endpoint = ""
+    if variable := next(
+        (candidate for candidate in _ENDPOINT_VARIABLES if candidate in environ), None
+    ):
+        check_variables(environ, variable)
+        endpoint = check_endpoint(variable, environ[variable])
+    if not endpoint and (endpoint := _profile_endpoint(profile)):
+        config["endpoint"] = check_endpoint("endpoint_url of the profile", endpoint)
+    config |= _region(environ, profile, has_endpoint=bool(endpoint))
+    if environ.get("AWS_SESSION_TOKEN"):
+        check_variables(environ, "AWS_SESSION_TOKEN")
+    credentials = None
+    if not has_credentials and "web_identity_token_file" in profile:
+        config |= {key: profile[key] for key in _WEB_IDENTITY if key in profile}
+    elif not has_credentials:
+        credentials = _provider(name or "default", profile)
+    ca = _read_ca(environ.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"))
+    region = config.get("region") or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
+    allow_http = endpoint.startswith("http://")
+    return Settings(config, allow_http, ca, credentials, endpoint, region or DEFAULT_REGION)
+
+
+def _region(
+    environ: Mapping[str, str], profile: Mapping[str, str], *, has_endpoint: bool
+) -> dict[str, str]:
+    """Return the setting of the region, where obstore would not take the right one."""
+    given = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
+    region = given or profile.get("region", "")
+    if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
+        raise SettingsError(f"{region!r} is not a region", "set AWS_REGION, as in eu-west-1")
+    if not region and not has_endpoint:  # it becomes part of Amazon's host name
+        check_variables(environ, "AWS_REGION", "AWS_DEFAULT_REGION")
+    is_read = environ.get("AWS_REGION", given) == region
+    return {"region": region} if region and not is_read else {}
+
+
+def _read_profile(environ: Mapping[str, str], name: str | None) -> dict[str, str]:
+    config = _read_ini(environ.get("AWS_CONFIG_FILE") or "~/.aws/config")
+    secrets = _read_ini(environ.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials")
+    wanted = name or "default"
+    sections = (
+        config.get("default") if wanted == "default" else None,
+        config.get(f"profile {wanted}"),
+        secrets.get(wanted),
+    )
+    if name and all(section is None for section in sections):
+        raise SettingsError(f"there is no AWS profile {name}")
+    profile = {key: value for section in sections for key, value in (section or {}).items()}
+    services = config.get(f"services {profile.get('services')}", {})
+    return profile | ({"s3": services["s3"]} if "s3" in services else {})
+
+
+def _read_ini(path: str) -> dict[str, dict[str, str]]:
+    parser = configparser.RawConfigParser(strict=False)
+    try:
+        parser.read(Path(path).expanduser(), encoding="utf-8")
+    except RuntimeError:  # the user has no home folder
+        return {}
+    except (configparser.Error, UnicodeError):  # the error quotes lines, which may be secrets
+        raise SettingsError(f"{path} is not a valid INI file") from None
+    return {section: dict(parser[section]) for section in parser.sections()}
+
+
+def _profile_endpoint(profile: Mapping[str, str]) -> str:
+    """Return the endpoint that is nested under `s3`, else that of the whole profile."""
+    pairs = (line.partition("=") for line in profile.get("s3", "").splitlines())
+    nested = {key.strip(): value.strip() for key, _equals, value in pairs}
+    return nested.get("endpoint_url") or profile.get("endpoint_url", "")
+
+
+def _read_ca(path: str | None) -> bytes | None:
+    if not path:
+        return None
+    try:
+        content = Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise SettingsError(f"the CA bundle {path} cannot be read: {error.strerror}") from error
+    if b"-----BEGIN CERTIFICATE-----" not in content:
+        raise SettingsError(f"the CA bundle {path} holds no PEM certificate")
+    return content
+
+
+def _provider(name: str, profile: Mapping[str, str]) -> "Callable[[], S3Credential] | None":
+    if profile.keys() & {"role_arn", "sso_session", "sso_start_url", "login_session"}:
+        if shutil.which("aws") is None:
+            raise SettingsError(f"the profile {name} uses a role or a login, which needs `aws`")
+        export = ("aws", "configure", "export-credentials", "--format", "process")
+        return partial(_run_process, name, (*export, "--profile", name))
+    if "aws_access_key_id" in profile:
+        if "aws_secret_access_key" not in profile:
+            raise SettingsError(f"the profile {name} has no aws_secret_access_key")
+        keys = profile["aws_access_key_id"], profile["aws_secret_access_key"]
+        return _Credentials(*keys, profile.get("aws_session_token")).for_obstore
+    if "credential_process" in profile:
+        try:
+            return partial(_run_process, name, shlex.split(profile["credential_process"]))
+        except ValueError as error:
+            raise SettingsError(f"credential_process of the profile {name}: {error}") from error
+    return None
+
+
+class _Credentials(msgspec.Struct, frozen=True, rename="pascal"):
+    """The output of a `credential_process`."""
+
+    access_key_id: str
+    secret_access_key: str
+    session_token: str | None = None
+    expiration: datetime | None = None
+
+    def for_obstore(self) -> "S3Credential":
+        return {
+            "access_key_id": self.access_key_id,
+            "secret_access_key": self.secret_access_key,
+            "token": self.session_token,
+            "expires_at": self.expiration and self.expiration.astimezone(UTC),
+        }
+
+
+def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
+    """Return the credentials that a program prints. Its output is never shown."""
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROCESS_SECONDS,
+            check=True,
+        )  # fmt: skip
+        return msgspec.json.decode(done.stdout, type=_Credentials).for_obstore()
+    except (OSError, IndexError, subprocess.SubprocessError, msgspec.MsgspecError):
+        why = f"the program of the profile {name} gave no credentials; its login may have expired"
+        raise SettingsError(why) from None

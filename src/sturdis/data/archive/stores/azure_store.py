@@ -1,0 +1,86 @@
+"""A store in a container of Azure Blob Storage.
+
+obstore reads its own AZURE_… variables, a workload identity and a managed identity. This module
+adds the variables of the `az` command line, with the connection string that the portal shows.
+"""
+
+import base64
+import os
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, cast
+
+from obstore.store import AzureStore as Container
+
+from sturdis.data.archive.stores.bucket_settings import (
+    SettingsError,
+    check_endpoint,
+    check_variables,
+)
+from sturdis.data.archive.stores.bucket_store import BucketStore, Provider
+
+if TYPE_CHECKING:
+    from obstore.store import AzureConfig, ClientConfig, RetryConfig
+
+CONNECTION_STRING = "AZURE_STORAGE_CONNECTION_STRING"
+
+_SETTINGS = {
+    "account_name": ("AccountName", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
+    "account_key": ("AccountKey", "AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"),
+    "sas_key": ("SharedAccessSignature", "AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_KEY"),
+    "endpoint": ("BlobEndpoint", "AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+}
+"""Each setting of obstore: its field in a connection string, and then its variables."""
+
+
+class AzureStore(BucketStore):
+    """A `Store` at az://CONTAINER/PREFIX."""
+
+    provider = Provider(
+        "az",
+        credentials=f"{CONNECTION_STRING}, AZURE_STORAGE_KEY or the managed identity",
+        settings=f"{CONNECTION_STRING}, or AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY",
+        right_to_delete="deleting blobs",
+    )
+
+    def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Container:
+        config = settings(os.environ)
+        options["allow_http"] = config.get("endpoint", "").startswith("http://")
+        return Container(
+            self._name,
+            prefix=self._prefix or None,
+            config=cast("AzureConfig", config),
+            client_options=options,
+            retry_config=retries,
+        )
+
+
+def settings(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return obstore's settings; the connection string wins over other variables.
+
+    Raises:
+        SettingsError: The account is not named, or a value cannot be used.
+    """
+    check_variables(environ, CONNECTION_STRING)
+    pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING, "").split(";"))
+    fields = {key.strip().lower(): value.strip() for key, _equals, value in pairs}
+    config = {}
+    for setting, (field, *variables) in _SETTINGS.items():
+        check_variables(environ, *variables)
+        values = (fields.get(field.lower()), *map(environ.get, variables))
+        if value := next(filter(None, values), None):
+            config[setting] = value
+    if "endpoint" in config:
+        check_endpoint("AZURE_STORAGE_ENDPOINT or BlobEndpoint", config["endpoint"])
+        # The connection string of a SAS names the account only in its endpoint.
+        if named := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
+            config.setdefault("account_name", named[1])
+    if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):
+        raise SettingsError("the storage account is not named, in lower-case letters and digits")
+    if "endpoint" not in config and (suffix := fields.get("endpointsuffix")):
+        config["endpoint"] = check_endpoint("EndpointSuffix", f"https://{account}.blob.{suffix}")
+    try:
+        base64.b64decode(config.get("account_key", ""), validate=True)
+    except ValueError:
+        raise SettingsError("the account key is not complete, or not Base64") from None
+    return config

@@ -1,0 +1,323 @@
+"""A store in a bucket, through obstore: docs/decisions/archive.md#over-a-real-network."""
+
+import contextlib
+import itertools
+import math
+import re
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, ClassVar, TypeVar
+
+import obstore
+from obstore import exceptions
+from obstore.store import ObjectStore as Bucket
+
+from sturdis.access.local import clock
+from sturdis.data.archive.stores import store
+from sturdis.data.archive.stores.bucket_settings import SettingsError
+from sturdis.data.archive.stores.store import ExistsError
+from sturdis.errors import ArchiveError
+
+if TYPE_CHECKING:
+    from obstore import GetOptions, PutMode
+    from obstore.store import ClientConfig, RetryConfig
+
+REQUEST_SECONDS = 15
+"""Longest silence of the store in a request. A download may take any time."""
+
+RETRY_SECONDS = 5
+"""How long obstore repeats a request that fails at once."""
+
+ATTEMPTS = 3
+"""Attempts at a request whose connection breaks or goes silent."""
+
+RESUME_SILENCES = 8
+"""A download that has begun is given up after this many `REQUEST_SECONDS` without a byte."""
+
+USUAL_UPLOAD, SLOWEST_UPLOAD = 1 << 20, 32 << 10
+"""The upload rates in bytes per second that timeouts assume, as obstore reports no progress.
+
+A first attempt that is cheap to repeat assumes the usual rate, and any other the slowest.
+"""
+
+PART = 8 << 20
+"""Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
+
+PARTS_AT_ONCE = 2
+"""Parts that are uploaded concurrently, and so held in memory."""
+
+CHUNK = 32 << 10
+"""The smallest chunk that a download yields. A broken download resumes after the last one."""
+
+_NEVER = timedelta(days=30)
+_ERROR = re.compile(r"<Code>(\w+)</Code>")
+_MESSAGE = re.compile(r"<Message>([^<]+)</Message>")
+_STATUS = re.compile(r"status code: (\d{3})")
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class Provider:
+    """A provider's URL scheme, and the names of its settings for error messages."""
+
+    scheme: str
+    credentials: str
+    settings: str
+    right_to_delete: str
+    private_ca: str = "SSL_CERT_FILE"
+
+
+class BucketStore(ABC):
+    """A `Store` below a prefix of a bucket; `silence` is the timeout in seconds."""
+
+    provider: ClassVar[Provider]
+
+    def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
+        self._address = f"{self.provider.scheme}://{bucket}/{prefix}".rstrip("/")
+        self._name, self._prefix, self._silence = bucket, prefix, silence
+        self._clients: dict[tuple[float, float], Bucket] = {}
+        self._upload_rate: float = SLOWEST_UPLOAD
+        self._is_slow = False
+        self.is_atomic = True
+        """False once the store has rejected a conditional create as not implemented."""
+        with self._translated(""):
+            self._bucket = self._client(silence)
+
+    def __str__(self) -> str:
+        return self._address
+
+    def create(self, name: str, content: bytes) -> None:
+        """See `Store.create`."""
+        with self._translated(name):
+            if self._create(name, content):
+                return
+        # The object is our own if a reply was lost and the request repeated.
+        if b"".join(self.read(name)) != content:
+            raise ExistsError(name)
+
+    def _create(self, name: str, content: bytes) -> bool:
+        """Store an object, and return whether its name was free."""
+        if self.is_atomic:
+            try:
+                self._put(name, content, only_new=True)
+            except exceptions.AlreadyExistsError:
+                return False
+            except exceptions.GenericError as error:
+                if not is_not_implemented(error):
+                    raise
+                self.is_atomic = False
+            else:
+                return True
+        try:
+            self._retry(lambda: obstore.get(self._bucket, name))
+        except (exceptions.NotFoundError, FileNotFoundError):
+            self._put(name, content, only_new=False)
+            return True
+        return False
+
+    def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
+        mode: PutMode = "create" if only_new else "overwrite"
+        rates = iter(() if self._is_slow else (USUAL_UPLOAD,))
+
+        def attempt() -> None:
+            began = time.monotonic()
+            with self._uploader(len(content), next(rates, self._upload_rate)) as client:
+                obstore.put(client, name, content, mode=mode, use_multipart=False)
+            if len(content) > SLOWEST_UPLOAD:
+                self._is_slow = time.monotonic() - began > self._silence / 2
+
+        self._retry(attempt)
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """See `Store.upload`."""
+        source, first = iter(chunks), bytearray()
+        while len(first) < PART and (chunk := next(source, None)) is not None:
+            first += chunk
+        with self._translated(name):
+            if len(first) < PART:
+                self._put(name, bytes(first), only_new=False)
+                return
+            parts = itertools.chain(_drain(first), source)
+            with self._uploader(PART, self._upload_rate, retries_timeouts=True) as client:
+                obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """See `Store.read`. A download that breaks or goes silent is resumed where it stopped."""
+        with self._translated(name):
+            result = self._retry(lambda: obstore.get(self._bucket, name))
+            size, version = result.meta["size"], result.meta["e_tag"]
+            done, waiting_since, failures = 0, time.monotonic(), 0
+            while done < size:
+                try:
+                    if failures:
+                        options: GetOptions = {"range": {"offset": done}}
+                        result = obstore.get(self._bucket, name, options=options)
+                        if (result.meta["size"], result.meta["e_tag"]) != (size, version):
+                            raise store.unavailable(str(self), f"{name} changed while it was read")
+                    for chunk in result.stream(CHUNK):
+                        done += len(chunk)
+                        yield bytes(chunk)
+                        waiting_since, failures = time.monotonic(), 0
+                except exceptions.GenericError as error:
+                    waited = time.monotonic() - waiting_since
+                    if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
+                        raise
+                    clock.sleep(min(failures / 2, RETRY_SECONDS))
+                failures += 1
+
+    def exists(self, name: str) -> bool:
+        """Return whether there is an object, in one request."""
+        with self._translated(name):
+            try:
+                obstore.head(self._bucket, name)
+            except (exceptions.NotFoundError, FileNotFoundError):
+                return False
+        return True
+
+    def objects(self, below: str = "") -> list[tuple[str, int]]:
+        """See `Store.objects`."""
+        # obstore lists whole folders only, so names are compared again.
+        folder = below.rpartition("/")[0]
+
+        def attempt() -> list[tuple[str, int]]:
+            listed = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
+            return [(item["path"], item["size"]) for page in listed for item in page]
+
+        with self._translated(below):
+            return sorted(entry for entry in self._retry(attempt) if entry[0].startswith(below))
+
+    def remove(self, name: str) -> None:
+        """See `Store.remove`."""
+        with self._translated(name), contextlib.suppress(FileNotFoundError):
+            try:
+                self._retry(lambda: obstore.delete(self._bucket, name))
+            except exceptions.PermissionDeniedError as error:
+                why = "the credentials may not delete objects"
+                do = f"allow {self.provider.right_to_delete}, or prune with other credentials"
+                raise store.unavailable(self._address, why, do) from error
+
+    def _client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
+        """Return a client that waits `timeout` for a reply, and for each further byte of it."""
+        if (key := (timeout, retry_seconds)) not in self._clients:
+            options: ClientConfig = {"timeout": _NEVER, "read_timeout": timedelta(seconds=timeout)}
+            retries: RetryConfig = {
+                "max_retries": 3,
+                "retry_timeout": timedelta(seconds=retry_seconds),
+            }
+            try:
+                self._clients[key] = self._open(options, retries)
+            except ValueError as error:
+                raise SettingsError(_summary(str(error))) from error
+        return self._clients[key]
+
+    @abstractmethod
+    def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Bucket:
+        """Return a new client.
+
+        Raises:
+            SettingsError: The variables or files of the provider cannot be used.
+        """
+
+    def _why_refused(self) -> str:
+        return "the credentials are refused"
+
+    @contextlib.contextmanager
+    def _uploader(
+        self, size: int, rate: float, *, retries_timeouts: bool = False
+    ) -> Iterator[Bucket]:
+        """Yield a client with time to send `size` bytes; after a timeout the next gets more."""
+        needed = 0.75 + size / rate / self._silence
+        timeout = self._silence * 2 ** math.ceil(math.log2(needed))  # few distinct clients
+        try:
+            yield self._client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
+        except exceptions.GenericError as error:
+            if _timed_out(error) and timeout > self._silence and rate <= SLOWEST_UPLOAD:
+                self._upload_rate = max(self._upload_rate / 2, SLOWEST_UPLOAD / 16)
+            raise
+
+    def _retry(self, request: Callable[[], Result]) -> Result:
+        """Repeat an idempotent request; obstore does not after a timeout or a broken reply."""
+        for _attempt in range(ATTEMPTS - 1):
+            try:
+                return request()
+            except exceptions.GenericError as error:
+                if not _is_transient(error):
+                    raise
+        return request()
+
+    @contextlib.contextmanager
+    def _translated(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except (exceptions.NotFoundError, FileNotFoundError) as error:
+            raise self._not_found(name, str(error)) from error
+        except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
+            raise self._refusal(self._why_refused()) from error
+        except SettingsError as error:
+            do = error.do or f"check {self.provider.settings}"
+            raise store.unavailable(self._address, str(error), do) from error
+        except exceptions.BaseError as error:
+            raise self._failure(error) from error
+
+    def _refusal(self, why: str) -> ArchiveError:
+        do = f"check {self.provider.credentials}, and that they may read, write and list there"
+        return store.unavailable(self._address, why, do)
+
+    def _failure(self, error: Exception) -> ArchiveError:
+        if _status(error) in ("401", "403"):  # obstore has no class for a refused listing
+            return self._refusal(f"{self._why_refused()} ({_summary(str(error))})")
+        if "InvalidCertificate" in str(error):
+            variable = self.provider.private_ca
+            do = f"check the endpoint's name; for a private CA set {variable} to its PEM file"
+            return store.unavailable(self._address, "its TLS certificate is not trusted", do)
+        silent = "it did not answer in time: " if _timed_out(error) else ""
+        return store.unavailable(self._address, silent + _summary(str(error)))
+
+    def _not_found(self, name: str, message: str) -> ArchiveError:
+        """Return the error for a 404, which may be about an object, a bucket or a user."""
+        code = _ERROR.search(message)
+        if code is None or code[1] in ("NoSuchKey", "BlobNotFound"):
+            return store.lacking(self._address, name)
+        return store.unavailable(self._address, _summary(message))
+
+
+def _drain(buffer: bytearray) -> Iterator[bytes]:
+    """Yield the bytes of a buffer, and free them."""
+    while buffer:
+        chunk = bytes(buffer[: 1 << 20])
+        del buffer[: 1 << 20]
+        yield chunk
+
+
+def is_not_implemented(error: Exception) -> bool:
+    """Return whether the server lacks something that a request asked for."""
+    return _status(error) == "501" or "<Code>NotImplemented<" in str(error)
+
+
+def _status(error: Exception) -> str:
+    """Return the HTTP status of an error; empty if no reply came."""
+    match = _STATUS.search(str(error))
+    return match[1] if match else ""
+
+
+def _timed_out(error: Exception) -> bool:
+    return "TimedOut" in str(error)
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether another attempt may succeed."""
+    if status := _status(error):
+        return status in ("408", "429", "500", "502", "503", "504")
+    return "InvalidCertificate" not in str(error)
+
+
+def _summary(message: str) -> str:
+    """Return the server's own error, or the client's without its debug output."""
+    code, text = _ERROR.search(message), _MESSAGE.search(message)
+    if code is None:
+        return message.partition("\n\nDebug source:")[0].strip()[:500]
+    return f"{code[1]}: {text[1].splitlines()[0]}" if text else code[1]

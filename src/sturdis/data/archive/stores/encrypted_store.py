@@ -1,0 +1,271 @@
+"""A store whose objects are encrypted before they leave the machine: docs/archive-format.md.
+
+The marker is the unencrypted object that identifies the store. It lists the key periods: from which
+time on objects are encrypted for which recipients (age public keys).
+"""
+
+import itertools
+import re
+import secrets
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.keys import Keys
+from sturdis.data.archive.stores import age, key_periods
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.key_periods import MAGIC, KeyPeriod
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.errors import ArchiveError, suppress_codes
+
+MARKERS = (layout.EXPORTS_MARKER, layout.MARKER)
+"""The marker names, by precedence: a store of exports may have a leftover archive marker."""
+
+_REVEALING = re.compile(r"(.*\baccepted-)[0-9a-f]+")
+"""Names that end in a hash of a queue's name, with which anyone could confirm a guess."""
+
+
+class EncryptedStore:
+    """A `Store` for a process that has keys.
+
+    It reads plain and encrypted objects alike. A plain store stays plain until an archiver calls
+    `adopt_keys`. Anyone with the bucket can change the marker, so nothing is encrypted for a key
+    that this process was not given. Sizes are those of the stored objects.
+    """
+
+    def __init__(self, plain: Store, keys: Keys) -> None:
+        self._plain, self._keys = plain, keys
+        self._decryptor = age.Decryptor(keys.secrets.values())
+        self._periods: tuple[KeyPeriod, ...] | None = None
+        """The key periods in the marker; None if it was not read yet, or is lost."""
+        self._is_archiver = False
+        """Whether this process has chosen the recipients, which no marker changes afterwards."""
+        self._dropped: frozenset[str] = frozenset()
+        """Recipients in the marker that this process leaves out, since it rotates the key."""
+        self._has_decrypted = False
+        self._real_names: dict[str, str] = {}
+        """The real names of objects that are stored under random names, by random name."""
+
+    def __str__(self) -> str:
+        return str(self._plain)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plain, name)  # provider attributes, such as `is_atomic`
+
+    def create(self, name: str, content: bytes) -> None:
+        """See `Store.create`. A new marker makes the store an encrypted one."""
+        if name in MARKERS:
+            periods = self._periods or (KeyPeriod(0, self._chosen(())),)
+            self._plain.create(name, key_periods.in_marker(content, periods))
+            self._periods = periods
+        elif not content and not _REVEALING.fullmatch(name):
+            self.require_current_key()
+            self._plain.create(name, content)
+        elif name.startswith(stores.PROBE) or not (recipients := self._recipients()):
+            self._plain.create(name, content)
+        elif not content and (match := _REVEALING.fullmatch(name)):
+            if not self.exists(name):
+                hidden = b"".join(age.encrypt((name.encode(),), recipients))
+                self._plain.create(match[1] + secrets.token_hex(8), hidden)
+        else:
+            try:
+                self._plain.create(name, b"".join(age.encrypt((content,), recipients)))
+            except ExistsError:
+                # The same content is encrypted to other bytes each time.
+                if b"".join(self.read(name)) != content:
+                    raise
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """See `Store.upload`."""
+        recipients = () if name.startswith(stores.PROBE) else self._recipients()
+        self._plain.upload(name, age.encrypt(chunks, recipients) if recipients else chunks)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """See `Store.read`.
+
+        Raises:
+            ArchiveError: `archive.key`; `archive.damaged`.
+        """
+        chunks, start = iter(self._plain.read(name)), b""
+        while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
+            start += chunk
+        content = itertools.chain((start,) if start else (), chunks)
+        if not start.startswith(MAGIC):
+            yield from content
+            return
+        self._has_decrypted = True
+        try:
+            yield from self._decryptor.decrypt(content)
+        except age.CorruptError as error:
+            raise layout.damaged(name, f"it cannot be decrypted: {error}") from error
+        except age.NoMatchingKeyError as error:
+            # A flipped bit in the header looks like another key; only the marker tells them apart.
+            self._read_marker()
+            period = key_periods.period_of(name, self._periods or ())
+            if period is not None and period.opens_with(self._keys.secrets):
+                raise layout.damaged(name, "its key does not open its header") from error
+            raise key_periods.wrong_key(name, period, self._keys.secrets) from error
+
+    def exists(self, name: str) -> bool:
+        """Return whether there is an object."""
+        if match := _REVEALING.fullmatch(name):
+            return name in dict(self.objects(match[1]))
+        return stores.exists(self._plain, name)
+
+    def objects(self, below: str = "", *more: Any, **options: Any) -> list[tuple[str, int]]:
+        """See `Store.objects`."""
+        listed = self._plain.objects(below, *more, **options)
+        hidden = {
+            name for name, size in listed if "accepted-" in name and size and _REVEALING.match(name)
+        }
+        if not hidden:
+            return listed
+        for name in hidden - self._real_names.keys():
+            try:
+                self._real_names[name] = b"".join(self.read(name)).decode(errors="replace")
+            except ArchiveError as error:
+                if error.code == "archive.store":
+                    raise
+                # It keeps its random name, and so accepts nothing.
+        real = {name: self._real_names[name] for name in hidden & self._real_names.keys()}
+        return sorted({(real[name], 0) if name in real else (name, size) for name, size in listed})
+
+    def remove(self, name: str) -> None:
+        """See `Store.remove`."""
+        hidden = [
+            stored_name for stored_name, real in tuple(self._real_names.items()) if real == name
+        ]
+        for stored_name in (*hidden, name):
+            self._plain.remove(stored_name)
+
+    def require_key(self, name: str, marker: bytes) -> None:
+        """Load the key periods from a marker, and raise unless our keys decrypt at least one.
+
+        Raises:
+            ArchiveError: `archive.key`, `archive.damaged`.
+        """
+        periods = key_periods.of_marker(name, marker)
+        for period in periods:
+            if not (period.recipients and all(map(age.is_public_key, period.recipients))):
+                raise layout.damaged(name, "it names an invalid public key")
+        if periods and not any(candidate.opens_with(self._keys.secrets) for candidate in periods):
+            raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
+        if not self._is_archiver:
+            self._periods = periods
+
+    def periods(self) -> tuple[KeyPeriod, ...]:
+        """Return who can open what, the oldest period first; none if the store is plain.
+
+        Raises:
+            ArchiveError: `archive.key`; `archive.store`.
+        """
+        if self._periods is None:
+            self._read_marker()
+        return self._periods or ()
+
+    @property
+    def public_keys(self) -> frozenset[str]:
+        """The public keys of the secret keys that were given."""
+        return frozenset(self._keys.secrets)
+
+    def not_given(self) -> frozenset[str]:
+        """Return the current recipients in the marker that this process was not given.
+
+        Raises:
+            ArchiveError: `archive.key`; `archive.store`.
+        """
+        named = frozenset(
+            recipient for period in self.periods()[-1:] for recipient in period.recipients
+        )
+        return named - self.public_keys - self._keys.recipients
+
+    def chosen_recipients(self) -> tuple[str, ...]:
+        """Return the recipients to encrypt for. Old ones are dropped only in a key rotation.
+
+        Raises:
+            ArchiveError: `archive.key`: it could not read what the last one wrote, or lacks one of
+                its recipients; `archive.store`.
+        """
+        periods = self.periods()
+        if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
+            self._dropped = self.not_given()
+        self._recipients()
+        return self._chosen(periods)
+
+    def has_other_keys(self) -> bool:
+        """Return whether our recipients differ from those of the last key period.
+
+        Raises:
+            ArchiveError: `archive.key`; `archive.store`.
+        """
+        chosen = self.chosen_recipients()
+        return not self._periods or self._periods[-1].recipients != chosen
+
+    def adopt_keys(self, marker: str, since_ms: int) -> None:
+        """Encrypt for our keys from a time on, at which the caller starts a chain or an export.
+
+        Raises:
+            ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
+        """
+        if self.has_other_keys():
+            periods = (*self.periods(), KeyPeriod(since_ms, self.chosen_recipients()))
+            content = b"".join(self._plain.read(marker))
+            self.require_key(marker, content)  # refuses one that is damaged
+            # Re-encrypt these first: the new keys alone must open the store-wide objects.
+            for name in _summaries(self._plain.objects()):
+                self._encrypt_again(name, periods[-1])
+            self._plain.upload(marker, (key_periods.in_marker(content, periods),))
+            self._periods = periods
+        self._is_archiver = True
+
+    def _encrypt_again(self, name: str, period: KeyPeriod) -> None:
+        try:
+            content = b"".join(self.read(name))
+        except ArchiveError as error:
+            if error.code == "archive.store":
+                raise
+            return  # a summary can be rebuilt
+        self._plain.upload(name, age.encrypt((content,), period.recipients))
+
+    def _chosen(self, periods: tuple[KeyPeriod, ...]) -> tuple[str, ...]:
+        return key_periods.recipients_for(self._keys, periods)
+
+    def _recipients(self) -> tuple[str, ...]:
+        """Return the recipients for new objects; empty only if the marker says it is plain.
+
+        Raises:
+            ArchiveError: `archive.key`: a current key or recipient was not given.
+        """
+        if not (periods := self.periods()):
+            # A marker can be forged: never write in the clear after reading encrypted objects.
+            return self._chosen(()) if self._periods is None or self._has_decrypted else ()
+        self.require_current_key()
+        if unknown := self.not_given() - self._dropped:
+            raise key_periods.not_given(str(self), unknown, self._keys)
+        current = self.public_keys.intersection(periods[-1].recipients)
+        return tuple(sorted(current | self._keys.recipients))
+
+    def require_current_key(self) -> None:
+        """Refuse to write with only earlier keys."""
+        if (periods := self.periods()) and not periods[-1].opens_with(self._keys.secrets):
+            raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
+
+    def _read_marker(self) -> None:
+        name = next((marker for marker in MARKERS if stores.exists(self._plain, marker)), None)
+        if name is None:
+            return
+        content = b"".join(self._plain.read(name))
+        with suppress_codes("archive.damaged"):  # a damaged marker says nothing
+            self.require_key(name, content)
+
+
+def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
+    """Name the store-wide objects, the records of accepted losses, and the last test restore."""
+    names = [
+        name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
+    ]
+    proofs = [name for name in names if name.startswith(layout.PROOFS)]
+    store_wide = (
+        name for name in names if not key_periods.has_time(name) or _REVEALING.fullmatch(name)
+    )
+    return [*store_wide, *proofs[-1:]]

@@ -1,0 +1,222 @@
+"""Encryption checks that work on any store, encrypted or plain. Cheap to import.
+
+A store's marker object lists its key periods: from which time on objects are encrypted for which
+recipients (age public keys). A chain is a snapshot and the replication stream after it.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import TYPE_CHECKING, cast
+
+from msgspec import Struct
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import Chain, Unopened
+from sturdis.data.archive.notices import Encrypted
+from sturdis.data.archive.stores import key_periods
+from sturdis.data.archive.stores.key_periods import KeyPeriod
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.stores.encrypted_store import EncryptedStore
+
+
+def _with_keys(store: Store) -> "EncryptedStore | None":
+    return cast("EncryptedStore", store) if hasattr(store, "adopt_keys") else None
+
+
+def require_key(store: Store, name: str, marker: bytes) -> None:
+    """Refuse a store whose marker names none of the keys that were given.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.damaged`.
+    """
+    if (keyed := _with_keys(store)) is not None:
+        keyed.require_key(name, marker)
+    elif periods := key_periods.of_marker(name, marker):
+        raise key_periods.no_key(f"the archive at {store}", periods[-1])
+
+
+def require_key_early(store: Store) -> None:
+    """Run `require_key` up front, leaving the store's other errors to the later work.
+
+    Raises:
+        ArchiveError: `archive.key`.
+    """
+    try:
+        require_key(store, layout.MARKER, b"".join(store.read(layout.MARKER)))
+    except ArchiveError as error:
+        if error.code == "archive.key":
+            raise
+
+
+def require_current_key(store: Store) -> None:
+    """Refuse keys that open only earlier points.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is not None:
+        keyed.require_current_key()
+
+
+def refuse_encrypted(name: str, start: bytes) -> None:
+    """Refuse content that is still encrypted, as without a key in a store whose marker is lost.
+
+    Raises:
+        ArchiveError: `archive.key`.
+    """
+    if start.startswith(key_periods.MAGIC):
+        raise key_periods.no_key(name)
+
+
+def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
+    """Return whether the recipients have changed, which requires a new chain.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is None:
+        return False
+    if keyed.has_other_keys():
+        return True
+    since_ms = keyed.periods()[-1].since_ms
+    if chains and chains[-1].begun_ms < since_ms:  # the last archiver ended right after the change
+        return True
+    keyed.adopt_keys(layout.MARKER, since_ms)
+    return False
+
+
+def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
+    """Do `EncryptedStore.adopt_keys`, if keys were given.
+
+    Raises:
+        ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is not None:
+        keyed.adopt_keys(marker, since_ms)
+
+
+def has_keys(store: Store) -> bool:
+    """Return whether a store was opened with keys."""
+    return _with_keys(store) is not None
+
+
+def locked(store: Store, name: str) -> KeyPeriod | None:
+    """Return the key period of an object or chain if no given key decrypts it; else None.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is None:
+        return None
+    period = key_periods.period_of(name, keyed.periods())
+    return period if period and not period.opens_with(keyed.public_keys) else None
+
+
+def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+    """Return the chains that the given keys open; errors as for `locked`."""
+    return [chain for chain in chains if not locked(store, chain.name)]
+
+
+def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
+    """Return the early part that cannot be decrypted, given chains' or exports' start times.
+
+    The newest is never left out: without it, jobs that have run since would be taken for lost.
+    """
+    for time_ms, after in reversed([*pairwise(times_ms)]):
+        if period := locked(store, layout.compact(time_ms)):
+            return Unopened(after, key_periods.lacking(period))
+    return None
+
+
+def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unopened | None]:
+    """Return the restorable chains after the last undecryptable one, and the part left out."""
+    restorable = [chain for chain in chains if chain.snapshots]
+    left_out = unopened(store, [chain.begun_ms for chain in restorable])
+    return [
+        chain for chain in restorable if not left_out or chain.begun_ms >= left_out.until_ms
+    ], left_out
+
+
+@contextmanager
+def searching(rest: Unopened | None) -> Iterator[None]:
+    """Add to a "not in the archive" error that an undecryptable part was not searched."""
+    try:
+        yield
+    except ArchiveError as error:
+        if rest and error.code == "archive.moment":
+            error.why = f"in the part that was opened, {error.why}\n{rest}"
+            error.do = f"{error.do}\nor {key_periods.ADD_KEY}"
+        raise
+
+
+def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:
+    """Report the recipients that a starting archiver will encrypt for, if it has keys.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    if (keyed := _with_keys(store)) is not None:
+        chosen = keyed.chosen_recipients()
+        before = keyed.periods()[-1].recipients if keyed.periods() else ()
+        tell(Encrypted(chosen, tuple(recipient for recipient in before if recipient not in chosen)))
+
+
+class EarlierKeys(Struct, frozen=True):
+    """Keys that were replaced, and that some stored points still need."""
+
+    until_ms: int
+    recipients: tuple[str, ...]
+    is_given: bool
+
+
+class Coverage(Struct, frozen=True):
+    """Which keys the objects of an encrypted store need, and which need none."""
+
+    recipients: tuple[str, ...]
+    """The public keys that new objects are encrypted for."""
+    since_ms: int
+    """When encryption was turned on; 0 if the store was always encrypted."""
+    earlier: tuple[EarlierKeys, ...]
+    plain_objects: int
+    plain_until_ms: int | None = None
+    """When the last plain object leaves the retention period; None if that is unknown."""
+    not_given: tuple[str, ...] = ()
+    """Recipients in the marker that this process was not given. The marker can be forged."""
+
+
+def coverage(store: Store) -> Coverage | None:
+    """Return which keys a store needs, judging by its object names; None if it is plain.
+
+    Raises:
+        ArchiveError: `archive.key`; `archive.store`.
+    """
+    keyed = _with_keys(store)
+    if keyed is None or not (periods := keyed.periods()):
+        return None
+    names: list[str] = []
+    if periods[1:] or periods[0].since_ms:
+        names = [name for name, size in store.objects() if size]
+    # The last proof before each change was encrypted again.
+    proofs = {
+        key_periods.period_of(name, periods): name
+        for name in names
+        if name.startswith(layout.PROOFS)
+    }
+    counts = Counter(key_periods.period_of(name, periods) for name in {*names} - {*proofs.values()})
+    earlier = (
+        EarlierKeys(after.since_ms, period.recipients, period.opens_with(keyed.public_keys))
+        for period, after in pairwise(periods)
+        if counts[period] and not {*periods[-1].recipients} <= {*period.recipients}
+    )
+    return Coverage(
+        periods[-1].recipients,
+        periods[0].since_ms,
+        tuple(earlier),
+        counts[None],
+        not_given=tuple(sorted(keyed.not_given())),
+    )

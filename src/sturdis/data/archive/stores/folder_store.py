@@ -1,0 +1,113 @@
+"""A store in a folder: each object is a file, synced to disk before it gets its name."""
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from sturdis.access.local.files import sync_folder
+from sturdis.data.archive.stores import store
+from sturdis.data.archive.stores.store import ExistsError
+
+CHUNK = 1 << 20
+UNFINISHED = ".part-"
+"""Name prefix of temporary files; a killed writer leaves one behind."""
+
+
+class FolderStore:
+    """A `Store` in a folder, which is created on the first write."""
+
+    def __init__(self, path: str) -> None:
+        self._root = Path(path)
+        self._has_existed = False
+
+    def __str__(self) -> str:
+        return self._root.as_uri()
+
+    def create(self, name: str, content: bytes) -> None:
+        """See `Store.create`."""
+        path = self._root / name
+        with self._translated(name), self._temporary_file(path, (content,)) as unfinished:
+            try:
+                os.link(unfinished, path)
+            except FileExistsError:
+                if path.read_bytes() != content:
+                    raise ExistsError(name) from None
+            sync_folder(path.parent)
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """See `Store.upload`."""
+        path = self._root / name
+        with self._translated(name), self._temporary_file(path, chunks) as unfinished:
+            unfinished.replace(path)
+            sync_folder(path.parent)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """See `Store.read`."""
+        with self._translated(name), (self._root / name).open("rb") as file:
+            while chunk := file.read(CHUNK):
+                yield chunk
+
+    def exists(self, name: str) -> bool:
+        """Return whether there is an object."""
+        with self._translated(name):
+            self._require_root()
+            return (self._root / name).exists()
+
+    def objects(self, below: str = "") -> list[tuple[str, int]]:
+        """See `Store.objects`."""
+        listing: list[tuple[str, int]] = []
+        with self._translated(below):
+            if self._root.exists():
+                next(self._root.iterdir(), None)  # walk() hides an unreadable folder
+            for folder, _folders, files in os.walk(self._root):
+                for file in files:
+                    path = Path(folder, file)
+                    name = path.relative_to(self._root).as_posix()
+                    if name.startswith(below) and not file.startswith(UNFINISHED):
+                        with contextlib.suppress(FileNotFoundError):  # removed meanwhile
+                            listing.append((name, path.stat().st_size))
+        return sorted(listing)
+
+    def remove(self, name: str) -> None:
+        """See `Store.remove`."""
+        path = self._root / name
+        with self._translated(name):
+            path.unlink(missing_ok=True)
+            if path.parent != self._root:
+                with contextlib.suppress(OSError):  # not empty
+                    path.parent.rmdir()
+
+    @contextlib.contextmanager
+    def _temporary_file(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
+        """Write and sync a temporary file beside `path`, and remove it after the block."""
+        self._require_root()
+        if not path.parent.is_dir():
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            sync_folder(path.parent.parent)
+        descriptor, unfinished = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.writelines(chunks)
+                file.flush()
+                os.fsync(file.fileno())
+            self._has_existed = True
+            yield Path(unfinished)
+        finally:
+            Path(unfinished).unlink(missing_ok=True)
+
+    def _require_root(self) -> None:
+        # Never recreate a root that has vanished: its disk may have been unmounted.
+        if self._has_existed and not self._root.is_dir():
+            raise store.unavailable(str(self), f"{self._root} is gone")
+
+    @contextlib.contextmanager
+    def _translated(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except FileNotFoundError as error:
+            self._require_root()
+            raise store.lacking(str(self), name) from error
+        except OSError as error:
+            raise store.unavailable(str(self), f"{error.strerror}: {error.filename}") from error

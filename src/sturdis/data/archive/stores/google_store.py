@@ -1,0 +1,112 @@
+"""A store in a bucket of Google Cloud Storage.
+
+No emulator speaks the XML API that obstore uses, so the tests cannot hold this store to its
+contract. It therefore tries the contract on the real bucket before its first write.
+"""
+
+import contextlib
+import json
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from obstore import exceptions
+from obstore.store import GCSStore
+
+from sturdis.data.archive.stores import contract, store
+from sturdis.data.archive.stores.bucket_settings import SettingsError, check_variables
+from sturdis.data.archive.stores.bucket_store import BucketStore, Provider
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, RetryConfig
+
+_CREDENTIALS = "GOOGLE_APPLICATION_CREDENTIALS, GOOGLE_SERVICE_ACCOUNT_KEY or the workload identity"
+
+_KEY_FILE_VARIABLES = ("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS")
+_GCLOUD_LOGIN_FILE = "~/.config/gcloud/application_default_credentials.json"
+
+_UNSUPPORTED_CREDENTIALS = {
+    "external_account": "Workload Identity Federation",
+    "external_account_authorized_user": "Workforce Identity Federation",
+    "impersonated_service_account": "service account impersonation",
+}
+"""Types of credentials files that obstore cannot use, with the feature that issues each."""
+
+
+class _Untried(BucketStore):
+    provider = Provider(
+        "gs",
+        credentials=_CREDENTIALS,
+        settings=_CREDENTIALS,
+        right_to_delete="storage.objects.delete",
+    )
+
+    def _open(self, options: "ClientConfig", retries: "RetryConfig") -> GCSStore:
+        check_variables(os.environ, "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT")
+        options["allow_http"] = os.environ.get("GOOGLE_ALLOW_HTTP") == "true"  # for a local proxy
+        try:
+            return GCSStore(
+                self._name,
+                prefix=self._prefix or None,
+                client_options=options,
+                retry_config=retries,
+            )
+        except exceptions.BaseError:  # it may quote the key
+            raise _credentials_error(os.environ) from None
+
+
+def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
+    """Return why obstore rejected the credentials, without quoting them."""
+    for source, credentials_type in _credentials_types(environ):
+        if feature := _UNSUPPORTED_CREDENTIALS.get(credentials_type):
+            return SettingsError(
+                f"{source} has credentials of the type {credentials_type} ({feature}), "
+                "which Sturdis does not support",
+                "set GOOGLE_APPLICATION_CREDENTIALS to the key file of a service account\n"
+                "or, on Google Cloud, remove these credentials to use the attached service account",
+            )
+    return SettingsError("the key of the service account cannot be read")
+
+
+def _credentials_types(environ: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield each variable or file that has credentials, with the `type` field of those."""
+    if key := environ.get("GOOGLE_SERVICE_ACCOUNT_KEY"):
+        yield "GOOGLE_SERVICE_ACCOUNT_KEY", _type_field(key)
+    paths = {name: environ[name] for name in _KEY_FILE_VARIABLES if name in environ}
+    if "GOOGLE_APPLICATION_CREDENTIALS" not in paths:
+        paths[_GCLOUD_LOGIN_FILE] = _GCLOUD_LOGIN_FILE
+    for source, path in paths.items():
+        with contextlib.suppress(OSError, RuntimeError):  # the latter: no home directory
+            yield source, _type_field(Path(path).expanduser().read_bytes())
+
+
+def _type_field(credentials: str | bytes) -> str:
+    try:
+        return str(json.loads(credentials)["type"])
+    except (KeyError, TypeError, ValueError):
+        return ""
+
+
+class GoogleStore(_Untried):
+    """A `Store` at gs://BUCKET/PREFIX."""
+
+    _is_tried = False
+
+    def create(self, name: str, content: bytes) -> None:
+        """See `Store.create`."""
+        self._try_contract()
+        super().create(name, content)
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """See `Store.upload`."""
+        self._try_contract()
+        super().upload(name, chunks)
+
+    def _try_contract(self) -> None:
+        if self._is_tried:
+            return
+        if breach := contract.breach(_Untried(self._name, self._prefix, silence=self._silence)):
+            do = "use the bucket as s3://, with an HMAC key and AWS_ENDPOINT_URL, or another store"
+            raise store.unavailable(str(self), f"in a trial, {breach}", do)
+        self._is_tried = True

@@ -1,0 +1,153 @@
+"""Key periods: the entries of a store's marker that say which keys open which objects.
+
+docs/decisions/archive.md#encryption has the reasons.
+"""
+
+import re
+from collections.abc import Collection, Sequence
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.keys import KEY_FILE_VARIABLE, KEY_VARIABLE, Keys
+from sturdis.errors import ArchiveError
+from sturdis.text import units
+
+ENCRYPTED = 2
+"""The format of the marker of an encrypted store. Releases that cannot decrypt refuse it."""
+
+MAGIC = b"age-encryption.org/v1\n"
+"""How an encrypted object begins."""
+
+UNREADABLE = ("archive.damaged", "archive.key")
+"""Error codes on which a comparison with older objects is skipped instead of failing.
+
+After a key rotation, the new key alone must be enough for the points of its own period.
+"""
+
+ADD_KEY = (
+    "add that key with another --key-file, or to the key file; `age-keygen -y FILE` prints whose "
+    "key a file is"
+)
+
+_TIME = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
+
+
+class KeyPeriod(Struct, frozen=True):
+    """The chains or exports from a time on, up to the next period, and who can open them."""
+
+    since_ms: int
+    """When the period begins; 0 if the store was encrypted from its start."""
+    recipients: tuple[str, ...]
+    """Public keys, sorted. The secret key of any of them opens the objects."""
+
+    def opens_with(self, public_keys: Collection[str]) -> bool:
+        """Return whether one of these keys is among the recipients."""
+        return any(recipient in public_keys for recipient in self.recipients)
+
+
+class _Marker(Struct):
+    encryption: tuple[KeyPeriod, ...] = ()
+
+
+def of_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
+    """Return the periods in a marker, the oldest first; none if the store is plain.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    try:
+        return msgspec.json.decode(content, type=_Marker).encryption
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise layout.damaged(name, str(error)) from error
+
+
+def known_format(content: bytes) -> int:
+    """Return the newest marker format that this release accepts. Format 2 must list keys."""
+    return ENCRYPTED if b'"encryption"' in content else layout.VERSION
+
+
+def in_marker(content: bytes, periods: Sequence[KeyPeriod]) -> bytes:
+    """Return a marker with these periods, and its other fields as they are."""
+    fields = msgspec.json.decode(content)
+    return msgspec.json.encode(fields | {"format": ENCRYPTED, "encryption": periods})
+
+
+def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
+    """Return whom an archiver with these keys encrypts for.
+
+    A key that the store has never seen replaces the others, which then only read. So the order of
+    the keys does not matter, and `age-keygen >> key` is a rotation.
+    """
+    known = {key for period in periods for key in period.recipients}
+    active = {key for key in keys.secrets if key not in known}
+    if not active:
+        active = {key for key in keys.secrets if key in periods[-1].recipients}
+    return tuple(sorted(active | keys.recipients))
+
+
+def has_time(name: str) -> bool:
+    """Return whether an object's name contains a time, which assigns it to a key period."""
+    return _TIME.search(name) is not None
+
+
+def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
+    """Return an object's key period by the time in its name; None if it predates all.
+
+    An object without a time is written anew when the keys change.
+    """
+    match = _TIME.search(name)
+    begun = [
+        period for period in periods if not match or layout.compact(period.since_ms) <= match[0]
+    ]
+    return begun[-1] if begun else None
+
+
+def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:
+    """Return the error that a store or an object is encrypted, and no key was given."""
+    needed = f"the key of {_either(period)}" if period else "a key"
+    return ArchiveError(
+        "archive.key",
+        f"{what} is encrypted, and no key was given",
+        why=f"it needs {needed}, from --key-file, {KEY_FILE_VARIABLE} or {KEY_VARIABLE}",
+        do="add --key-file FILE; in a spec, set archive.keySecret",
+    )
+
+
+def wrong_key(what: str, period: KeyPeriod | None, given: Collection[str]) -> ArchiveError:
+    """Return the error that a store or an object is encrypted for other keys than `given`."""
+    needed = f"it needs the key of {_either(period)}" if period else "it has other recipients"
+    return ArchiveError(
+        "archive.key",
+        f"{what} is encrypted for another key",
+        why=f"{needed}; given was the key of {units.listed(sorted(given), 3)}",
+        do=ADD_KEY,
+    )
+
+
+def lacking(period: KeyPeriod) -> str:
+    """Return why the objects of a period were not read."""
+    return f"the key of {_either(period)} was not given"
+
+
+def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
+    """Return the error that a marker names recipients for which this process will not encrypt."""
+    return ArchiveError(
+        "archive.key",
+        f"the archive at {store} names a recipient that was not given",
+        why=f"it names {', '.join(sorted(unknown))}. Whoever can write to the store can add one, "
+        "and leaving out a key in a safe would make that key useless",
+        do=f"only if you know that key as yours, add {options({*unknown, *keys.recipients})} (in a "
+        "spec: archive.recipients). If it is to open nothing that is stored from now on, add a new "
+        "key (age-keygen >> KEY_FILE) and restart the archiver",
+    )
+
+
+def options(recipients: Collection[str]) -> str:
+    """Return a `--recipient` option for each key. These override the environment variable."""
+    return " ".join(f"--recipient {recipient}" for recipient in sorted(recipients))
+
+
+def _either(period: KeyPeriod) -> str:
+    return " or ".join(period.recipients)

@@ -1,0 +1,88 @@
+"""Opens the store at an address. Only this module knows every kind of store."""
+
+import os
+import re
+from collections.abc import Sequence
+from urllib.parse import unquote, urlsplit
+
+from sturdis.data.archive import keys
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import UsageError
+
+FORMS = "a folder (./PATH or file:///PATH), or BUCKET/PREFIX after s3://, az:// or gs://"
+"""The forms of a store's address, for help."""
+
+_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
+
+
+def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
+    """Return the store at a URL, or in the folder at a plain path, with the keys for it.
+
+    Args:
+        address: The store's address.
+        key_files: The keys to use if the environment names none.
+
+    Raises:
+        UsageError: `usage.store`, `usage.key`.
+    """
+    store, given = _open_plain(address), keys.load(os.environ)
+    if given is None and key_files:
+        given = keys.load({keys.KEY_FILE_VARIABLE: os.pathsep.join(key_files)})
+    if given is None:
+        return store
+    from sturdis.data.archive.stores.encrypted_store import EncryptedStore
+
+    return EncryptedStore(store, given)
+
+
+def _open_plain(address: str) -> Store:
+    if address and not _SCHEME.match(address):
+        return _open_folder(os.path.abspath(os.path.expanduser(address)))  # noqa: PTH100, PTH111
+    try:
+        parts = urlsplit(address)
+        place = unquote(parts.path)
+    except ValueError as error:
+        raise _refusal("it is not a URL") from error
+    if parts.username or parts.password:
+        raise _refusal("it holds a password; credentials go into variables, as AWS_ACCESS_KEY_ID")
+    if parts.query or parts.fragment:
+        raise _refusal("nothing may follow the path; write ? as %3F, and # as %23")
+    is_here = parts.scheme == "file" and parts.netloc in ("", "localhost")
+    if is_here and place.startswith("/"):
+        return _open_folder(place)
+    if is_bucket(address) and parts.hostname:
+        return _open_bucket(parts.scheme, parts.netloc, place.strip("/"))
+    raise _refusal("it is neither a path nor the address of a bucket")
+
+
+def is_bucket(address: str) -> bool:
+    """Return whether an address is that of a bucket."""
+    return address.lower().startswith(("s3://", "az://", "gs://"))
+
+
+def _open_bucket(scheme: str, bucket: str, prefix: str) -> Store:
+    if not re.fullmatch(r"[\w.-]+", bucket, re.ASCII):
+        raise _refusal("a bucket's name has only letters, digits, dots and hyphens, and no port")
+    if scheme == "az":
+        from sturdis.data.archive.stores.azure_store import AzureStore
+
+        return AzureStore(bucket, prefix)
+    if scheme == "gs":
+        from sturdis.data.archive.stores.google_store import GoogleStore
+
+        return GoogleStore(bucket, prefix)
+    from sturdis.data.archive.stores.s3_store import S3Store
+
+    return S3Store(bucket, prefix)
+
+
+def _open_folder(path: str) -> Store:
+    from sturdis.data.archive.stores.folder_store import FolderStore
+
+    if not path.strip("/"):
+        raise _refusal("it is the root folder")
+    return FolderStore(path)
+
+
+def _refusal(why: str) -> UsageError:
+    return UsageError("usage.store", "the store is not a valid address", why=why, do=f"use {FORMS}")

@@ -1,0 +1,131 @@
+"""A store in a bucket of Amazon S3, or of another provider that speaks S3."""
+
+import os
+import re
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, cast
+
+from obstore import exceptions
+from obstore.store import S3Store as Bucket
+
+from sturdis.data.archive.stores import aws, store
+from sturdis.data.archive.stores.bucket_settings import SettingsError
+from sturdis.data.archive.stores.bucket_store import (
+    REQUEST_SECONDS,
+    BucketStore,
+    Provider,
+    is_not_implemented,
+)
+from sturdis.errors import ArchiveError
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, RetryConfig, S3Config, S3Credential
+
+_WRONG_REGION = re.compile(
+    r"redirect without LOCATION|<Code>PermanentRedirect<|the region '[^']*' is wrong"
+)
+"""How obstore and S3 report a request that was sent to, or signed for, another region."""
+
+
+class S3Store(BucketStore):
+    """A `Store` at s3://BUCKET/PREFIX.
+
+    Every upload carries a checksum, which Object Lock requires, unless the provider refuses it.
+    """
+
+    provider = Provider(
+        "s3",
+        credentials="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or the role",
+        settings="AWS_PROFILE, AWS_CA_BUNDLE and the files in ~/.aws",
+        right_to_delete="s3:DeleteObject",
+        private_ca="AWS_CA_BUNDLE",
+    )
+
+    def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
+        self._settings: aws.Settings | None = None
+        self._no_credentials = ""
+        """Why the profile gave no credentials. obstore would report that as a plain refusal."""
+        when = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
+        self._sends_checksum = when.lower() != "when_required"
+        super().__init__(bucket, prefix, silence=silence)
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """See `Store.upload`."""
+        try:
+            super().upload(name, chunks)
+        except ArchiveError as error:
+            # Some providers refuse a checksum only for parts. The caller tries again.
+            if self._refuses_checksum(error.__cause__):
+                self._send_checksum(on=False)
+            raise
+
+    def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
+        try:
+            super()._put(name, content, only_new=only_new)
+        except exceptions.GenericError as error:
+            if not self._refuses_checksum(error):
+                raise
+            self._send_checksum(on=False)
+            try:
+                super()._put(name, content, only_new=only_new)
+            except exceptions.GenericError:  # it was not the checksum
+                self._send_checksum(on=True)
+                raise
+
+    def _refuses_checksum(self, error: BaseException | None) -> bool:
+        if not self._sends_checksum or not isinstance(error, exceptions.GenericError):
+            return False
+        reply = str(error).partition("status code: 400")[2].lower()
+        is_damaged = "mismatch" in reply or "baddigest" in reply
+        return is_not_implemented(error) or ("checksum" in reply and not is_damaged)
+
+    def _send_checksum(self, *, on: bool) -> None:
+        self._sends_checksum = on
+        self._clients = {}
+
+    def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Bucket:
+        settings = self._settings = self._settings or aws.settings(os.environ)
+        options["allow_http"] = settings.allow_http
+        if settings.ca is not None:
+            options["root_certificate"] = settings.ca
+        # Some providers lack the bulk API, and we delete one object at a time anyway.
+        config = cast("S3Config", {**settings.config, "disable_bulk_delete": True})
+        if self._sends_checksum:
+            config["checksum_algorithm"] = "SHA256"
+        return Bucket(
+            self._name,
+            prefix=self._prefix or None,
+            config=config,
+            client_options=options,
+            retry_config=retries,
+            credential_provider=settings.credentials and self._noting(settings.credentials),
+        )
+
+    def _noting(self, provider: "Callable[[], S3Credential]") -> "Callable[[], S3Credential]":
+        def provide() -> "S3Credential":
+            self._no_credentials = ""
+            try:
+                return provider()
+            except SettingsError as error:
+                self._no_credentials = str(error)
+                raise
+
+        return provide
+
+    def _failure(self, error: Exception) -> ArchiveError:
+        if self._settings is None or not _WRONG_REGION.search(str(error)):
+            return super()._failure(error)
+        from sturdis.data.archive.stores.s3_region import find_region  # urllib costs memory
+
+        configured = self._settings.region
+        region = find_region(self._name, self._settings, self._silence)
+        if region and region != configured:
+            why = f"the bucket is in the region {region}, but the request was for {configured}"
+            do = f"set AWS_REGION={region}, then try again"
+        else:
+            why = f"S3 says that the bucket is not at this endpoint in the region {configured}"
+            do = "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
+        return store.unavailable(self._address, why, do)
+
+    def _why_refused(self) -> str:
+        return self._no_credentials or super()._why_refused()

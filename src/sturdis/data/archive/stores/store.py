@@ -1,0 +1,100 @@
+"""The store of an archive: a folder, or a bucket of S3, Azure or Google Cloud.
+
+tests/data/archive/test_stores.py is the contract of every store.
+"""
+
+import contextlib
+import secrets
+from collections.abc import Iterable, Iterator
+from typing import Protocol
+
+from sturdis.errors import ArchiveError
+from sturdis.text.invocation import sturdis
+
+PROBE = "probe"
+"""Name of the object that tests conditional creates. It stays if it may not be deleted."""
+
+
+class ExistsError(Exception):
+    """An object of that name exists with other content."""
+
+
+class Store(Protocol):
+    """Objects by name. A write is atomic, and durable when it returns.
+
+    Every method raises `ArchiveError` with the code `archive.store` if the store does not answer
+    or refuses; the caller may retry.
+    """
+
+    def create(self, name: str, content: bytes) -> None:
+        """Store a new object; storing the same content again does nothing.
+
+        Raises:
+            ExistsError: The name is taken by other content.
+        """
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Store an object of any size; one of that name is replaced."""
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Yield the content of an object.
+
+        Raises:
+            ArchiveError: `archive.damaged`: it is not there.
+        """
+
+    def objects(self, below: str = "") -> list[tuple[str, int]]:
+        """Return name and size of each object with the prefix `below`, sorted by name."""
+
+    def remove(self, name: str) -> None:
+        """Remove an object, if it is there."""
+
+
+def exists(store: Store, name: str) -> bool:
+    """Return whether there is an object; by a listing if the store has no cheaper way.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    if (ask := getattr(store, "exists", None)) is not None:
+        return bool(ask(name))
+    return name in dict(store.objects(name))
+
+
+def is_guarded(store: Store) -> bool:
+    """Return whether a store creates objects atomically, as S3 does with If-None-Match.
+
+    Without that, two archivers can overwrite each other's segments.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    try:
+        for _attempt in range(2):
+            store.create(PROBE, secrets.token_bytes(8))
+    except ExistsError:
+        return getattr(store, "is_atomic", True)
+    finally:
+        with contextlib.suppress(ArchiveError):  # archiving needs no right to delete
+            store.remove(PROBE)
+    return False
+
+
+def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
+    """Return the error that a store does not answer, or refuses."""
+    return ArchiveError(
+        "archive.store",
+        f"the archive at {address} cannot be used",
+        why=why,
+        do=do or "check that it exists and is writable, then try again",
+    )
+
+
+def lacking(address: str, name: str) -> ArchiveError:
+    """Return the error that an object is gone."""
+    return ArchiveError(
+        "archive.damaged",
+        f"{name} is missing",
+        why=f"{address} has no such object any more",
+        do=f"{sturdis()} archive verify STORE    shows what can still be restored",
+    ).about(name)

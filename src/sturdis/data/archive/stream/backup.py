@@ -1,0 +1,236 @@
+"""The archive of the replication stream as a `Backup`."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import ClassVar
+
+import msgspec
+
+from sturdis.access.bullmq import scripts
+from sturdis.access.local import clock
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import lease, run, segments
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.interface import (
+    QUIET,
+    Accepted,
+    Deletions,
+    Kind,
+    Loss,
+    Point,
+    Pruned,
+    Purpose,
+    Ranges,
+    Status,
+)
+from sturdis.data.archive.layout import Chain, Segment, shown_time
+from sturdis.data.archive.losses import OF_ONE_QUEUE, QuietLoss
+from sturdis.data.archive.prune import DAY_MS, Expired
+from sturdis.data.archive.status import FOR_A_CLUSTER, is_of_server, status_of
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import damage, inventory
+from sturdis.data.archive.stream.inventory import ArchivedChain, Verified
+from sturdis.data.archive.stream.loss import deletions, quiet
+from sturdis.data.archive.stream.loss.accident_index import Index
+from sturdis.data.archive.stream.loss.review import KEPT_QUIET
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.model.facts import Unseen
+from sturdis.text import units
+
+KINDS = {"flushall": "flush", "flushdb": "flush", "del": "deletion or eviction"}
+"""The kinds of loss that are not named after their command."""
+
+QUIET_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
+"""How far back, and for how long, a restore searches for deletions that raise no alarm."""
+
+
+@dataclass(frozen=True)
+class StreamBackup:
+    """See `Backup`."""
+
+    store: Store
+    address: str
+    """The store's address as the user typed it."""
+    kind: ClassVar[Kind] = "stream"
+
+    def status(
+        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
+    ) -> Status:
+        """See `Backup.status`."""
+        suspected, deleted, compared_ms = None, list[QuietLoss](), clock.now_ms()
+        if server is None:
+            status = status_of(self.store, None, advice=advice)
+            advice = status.advice or Advice(str(self.store))
+        else:
+            server.require_one_server("archive status", FOR_A_CLUSTER)
+            advice = advice or Advice.of(str(self.store), server)
+            with Link(server.address) as link:
+                status = status_of(self.store, link, advice=advice)
+                if status.chain and status.chain.server and status.behind is None:
+                    suspected = _unseen_restart(status.chain, link)
+                if use == "restore":
+                    deleted = self._quiet(status, server, link)
+        values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
+        return Status(
+            summary=[*_summary(status, advice, has_server=server is not None)],
+            proof=status.proof,
+            faults=status.faults,
+            losses=[as_loss(shrinkage, advice) for shrinkage in status.losses],
+            notes=status.notes,
+            advice=advice,
+            values=msgspec.to_builtins(values),
+            suspected=suspected,
+            quiet=[_as_quiet(loss) for loss in deleted],
+            stored_until_ms=compared_ms if status.behind == 0 else None,
+        )
+
+    def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
+        """Return the last deletions that raise no alarm, and have not been undone."""
+        since_ms = clock.now_ms() - QUIET_MS
+        events = self.deletions(since_ms, SEARCH_SECONDS).events
+        of_servers = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)
+        losses = [*of_servers, *quiet.of_events(events, lease.expected(self.store))]
+        losses.sort(key=lambda loss: loss.time_ms)
+        with scripts.allowed(link, f"{server.name} refuses to show its queues"):
+            return [loss for loss in losses[-KEPT_QUIET:] if not quiet.is_restored(link, loss)]
+
+    def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
+        """See `Backup.points`."""
+        chains = segments.chains(self.store)
+        chosen = chains[-last:]
+        described = (inventory.describe(self.store, chain) for chain in chosen)
+        return len(chains) - len(chosen), map(_point, described)
+
+    def ranges(self) -> Ranges:
+        """See `Backup.ranges`."""
+        chains = segments.chains(self.store)
+        return Ranges(chains=[inventory.describe(self.store, chain) for chain in chains])
+
+    def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
+        """See `Backup.verify`."""
+        return map(_verified_point, inventory.verify(self.address, tell))
+
+    def deletions(self, since_ms: int, seconds: float) -> Deletions:
+        """See `Backup.deletions`."""
+        deadline = time.monotonic() + seconds
+
+        def read(chain: Chain) -> Iterator[Segment]:
+            earlier = sum(stored.place.time_ms <= since_ms for stored in chain.segments)
+            stream = segments.read_segments(
+                self.store, chain, chain.segments[max(0, earlier - 1) :]
+            )
+            return takewhile(lambda _segment: time.monotonic() < deadline, stream)
+
+        chains = segments.chains(self.store)
+        begun = [chain for chain in chains if chain.begun_ms <= since_ms]
+        index, accidents = Index(self.store), list[deletions.Event]()
+        for chain in reversed(chains[max(0, len(begun) - 1) :]):
+            events = deletions.grouped(index.counted(chain, index.traces(chain, read), ()))
+            recent = (event for event in events if event.time_ms >= since_ms)
+            accidents += (event for event in recent if event.kind in deletions.ACCIDENTS)
+        accidents.sort(key=lambda event: event.time_ms)
+        range_end = inventory.describe(self.store, begun[-1]).positions[1] if begun else ""
+        return Deletions(accidents, time.monotonic() < deadline, range_end)
+
+    def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
+        """See `Backup.prune`."""
+        expired = run.prune(self.address, days, agree, dry_run=dry_run)
+        loss = expired.held_by
+        warnings = [f"more is kept: {loss}: {loss.advice(self.address)}"] if loss else []
+        return Pruned(expired, warnings)
+
+    def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
+        """See `Backup.accept`."""
+        losses = run.accept_losses(self.address, queues, point)
+        values = {"accepted": losses[-1] if losses else None, "losses": losses}
+        lines = [f"accepted: {loss}" for loss in losses] or ["nothing to accept"]
+        return Accepted(lines, msgspec.to_builtins(values))
+
+    def recording_damage(self) -> AbstractContextManager[None]:
+        """See `Backup.recording_damage`."""
+        return damage.recording_damage(self.store)
+
+
+def _summary(status: run.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
+    if status.chain is not None and status.chain.server:
+        age = units.lasting(run.age_seconds(status.chain.end_ms))
+        yield f"stored   up to {shown_time(status.chain.end_ms)}, {age} ago"
+    if status.behind == 0:
+        yield "behind   nothing: the store has the server's last write"
+    elif status.behind is not None:
+        yield f"behind   by {units.human_bytes(status.behind)}: the newest writes are not stored"
+    elif not has_server:
+        yield f"behind   unknown; name the server to compare: {advice.archive('status')}"
+
+
+def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
+    """Convert a loss found in the replication archive to the common `Loss` type."""
+    return Loss(
+        time_ms=shrinkage.time_ms,
+        point=shrinkage.position,
+        kind=KINDS.get(shrinkage.cause, shrinkage.cause),
+        queues=tuple(missing.name for missing in shrinkage.queues),
+        jobs=sum(missing.jobs for missing in shrinkage.queues) or None,
+        is_certain=not shrinkage.unknown,
+        is_of_all_queues=not (shrinkage.is_partly_accepted or shrinkage.cause in OF_ONE_QUEUE),
+        description=str(shrinkage),
+        advice=shrinkage.advice(advice.store, advice.target, advice.options),
+    )
+
+
+def _as_quiet(loss: QuietLoss) -> Loss:
+    return Loss(
+        time_ms=loss.time_ms, point=loss.position, kind=KINDS.get(loss.cause, loss.cause),
+        queues=tuple(loss.queues), jobs=loss.jobs, is_certain=False, description=QUIET,
+        is_of_all_queues=loss.cause in ("flushall", "flushdb", "restart"), advice="", is_quiet=True,
+    )  # fmt: skip
+
+
+def _unseen_restart(chain: ArchivedChain, link: Link) -> Loss | None:
+    """Return a possible loss at the archive's end if the server's replication history differs."""
+    info = client.info(link, "replication")
+    if isinstance(info, Unseen) or is_of_server(chain, info):
+        return None
+    return Loss(
+        time_ms=chain.end_ms,
+        point=chain.positions[1],
+        kind="restart",
+        queues=(),
+        jobs=None,
+        is_certain=False,
+        is_of_all_queues=True,
+        description="the server has restarted since the archive's end, or is another one",
+        advice="",
+    )
+
+
+def _point(chain: ArchivedChain) -> Point:
+    span = f"{shown_time(chain.begin_ms)} to {shown_time(chain.end_ms)}"
+    content = f"{chain.segments} segments, {units.human_bytes(chain.size)}, {chain.server}"
+    return Point(
+        description=f"{span}  {content}, from {chain.keys} keys on",
+        values=msgspec.to_builtins(chain),
+        problems=chain.problems,
+    )
+
+
+def _verified_point(verified: Verified) -> Point:
+    listed, unknown = _point(verified.chain), ""
+    if verified.unknown:
+        begin = shown_time(verified.chain.begin_ms)
+        unknown = f"the chain from {begin} was not read: {verified.unknown}"
+    values = {"read": verified.size, "damage": list(verified.damage), "advice": verified.advice}
+    return Point(
+        description=listed.description,
+        values={**listed.values, **values, "unknown": verified.unknown or None},
+        problems=[problem for problem in listed.problems if problem not in verified.damage],
+        damage=verified.damage,
+        is_damaged=bool(verified.damage),
+        advice=verified.advice,
+        unknown=unknown,
+    )

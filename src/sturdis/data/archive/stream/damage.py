@@ -1,0 +1,167 @@
+"""Records in the store that the end of a chain cannot be restored.
+
+A listing cannot show corruption, so the process that finds it leaves a damage record. Then `status`
+fails, and the archiver starts a new chain.
+
+A chain is a snapshot and the unbroken replication stream after it.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.model import formats
+from sturdis.text.invocation import sturdis
+
+CODES = ("archive.damaged", "archive.moment")
+"""Codes with which a restore fails at a damaged object."""
+
+RECORDED = (
+    f"a running archiver now takes a new snapshot; if none runs, start `{sturdis()} archive run`"
+)
+NOT_RECORDED = (
+    f"the damage could not be recorded, so the archiver does not know: run `{sturdis()} archive "
+    "verify` with the right to write to the store and with any --recipient that the archiver has, "
+    "and it takes a new snapshot"
+)
+
+
+class Damage(Struct, frozen=True):
+    """Why a restore from a snapshot does not reach the end of its chain."""
+
+    chain: str
+    snapshot: int
+    """The number of the snapshot that the restore starts from. A later one avoids the damage."""
+    what: str
+    why: str
+    format: int = formats.FIRST
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.why}"
+
+
+class Finding(Struct, frozen=True):
+    """Damage that was just confirmed."""
+
+    damage: Damage
+    is_recorded: bool
+
+    @property
+    def advice(self) -> str:
+        """Advice on how to make the latest point restorable again."""
+        return RECORDED if self.is_recorded else NOT_RECORDED
+
+
+def is_marked(store: Store, chain: str) -> bool:
+    """Return whether a chain has a damage record, even an outdated one. One small request.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    return stores.exists(store, _name(chain))
+
+
+def recorded(store: Store, chain: Chain) -> Damage | None:
+    """Return the recorded damage that keeps the end of a chain from being restored.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        FormatError: `format.newer`.
+    """
+    if not chain.snapshots or not is_marked(store, chain.name):
+        return None
+    name, newest = _name(chain.name), chain.snapshots[-1].number
+    try:
+        content = b"".join(store.read(name))
+        formats.require_readable(name, content)
+        record = msgspec.json.decode(content, type=Damage)
+    except (msgspec.MsgspecError, UnicodeError):
+        return Damage(chain.name, newest, f"{chain.name} is damaged", f"{name} says so")
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        return None  # removed meanwhile
+    return record if record.snapshot >= newest else None
+
+
+def recheck(store: Store, name: str = "") -> Finding | None:
+    """Verify a chain from its last snapshot on, and write or remove its damage record.
+
+    The store is listed again, since a missing object may only have been merged or pruned.
+
+    Args:
+        store: The archive's store; it may be read-only.
+        name: The chain; empty selects the newest that has a snapshot.
+
+    Raises:
+        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+    """
+    chains = [
+        chain for chain in segments.chains(store) if chain.snapshots and name in ("", chain.name)
+    ]
+    if not chains:
+        return None
+    damage = _read_to_end(store, chains[-1])
+    if damage is None:
+        with suppress(ArchiveError):
+            if is_marked(store, chains[-1].name):
+                store.remove(_name(chains[-1].name))
+        return None
+    try:
+        if recorded(store, chains[-1]) != damage:
+            store.upload(_name(damage.chain), (msgspec.json.encode(damage),))
+    except ArchiveError:
+        return Finding(damage, is_recorded=False)
+    return Finding(damage, is_recorded=True)
+
+
+def recheck_after(store: Store, error: SturdisError) -> Finding | None:
+    """Recheck the newest chain if an error may mean damage. Return None if none is confirmed.
+
+    An earlier chain that the error names is rechecked too, so that `archive list` shows its damage.
+    """
+    if isinstance(error, ArchiveError) and error.code in CODES:
+        with suppress(ArchiveError):
+            restorable = [chain.name for chain in segments.chains(store) if chain.snapshots]
+            if (named := error.object_name.partition("/")[0]) in restorable[:-1]:
+                recheck(store, named)
+            return recheck(store)
+    return None
+
+
+@contextmanager
+def recording_damage(store: Store) -> Iterator[None]:
+    """Record any damage that a restore runs into, so `status` fails until it is replaced."""
+    try:
+        yield
+    except ArchiveError as error:
+        is_new = error.object_name and not error.is_recorded
+        if is_new and (finding := recheck_after(store, error)):
+            error.do, error.is_recorded = f"{error.do}\n{finding.advice}", True
+        raise
+
+
+def _read_to_end(store: Store, chain: Chain) -> Damage | None:
+    place = chain.snapshots[-1]
+    later = [stored for stored in chain.segments if stored.behind > place.number]
+    try:
+        record = segments.read_record(store, chain, place)
+        deque(segments.read_snapshot(store, chain, place, record), maxlen=0)
+        deque(segments.read_chained(store, chain, later, place.number, record.link), maxlen=0)
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        return Damage(chain.name, place.number, error.what, error.why)
+    return None
+
+
+def _name(chain: str) -> str:
+    return f"{chain}/{layout.DAMAGED}"

@@ -1,0 +1,94 @@
+"""Samples the key count of the archived server for each segment's header, and reads it back.
+
+A segment is a stored piece of the replication stream. A chain is a snapshot with its segments.
+"""
+
+import time
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from msgspec import UNSET, UnsetType
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.primary import count_keys
+from sturdis.errors import SturdisError
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+
+WAIT_SECONDS = 0.05
+"""How long a segment waits for a fresh key count before it uses the previous one."""
+
+LEAST_LOST = 10
+"""The smallest partial loss of keys that counts. Locks and the like expire in any restart."""
+
+TAIL_OBJECTS = 3
+"""Objects at the end of a chain that are searched for a key count; the end marker has none."""
+
+
+def is_far_less(after: int, before: int) -> bool:
+    """Return whether a key count has fallen to zero, or to less than half."""
+    return 2 * after < before and (not after or before - after >= LEAST_LOST)
+
+
+def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
+    """Return the last recorded key count of a chain, and whether no write followed it."""
+    snapshot, is_at_end = chain.snapshots[-1], True
+    later = [stored for stored in chain.segments if stored.behind > snapshot.number]
+    for stored in reversed(later[-TAIL_OBJECTS:]):
+        heads = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
+        for head in reversed(heads):
+            if head.keys is not UNSET:
+                return head.keys, is_at_end
+            is_at_end &= head.start == head.end
+    keys = segments.read_record(store, chain, snapshot).keys
+    return keys, is_at_end and len(later) <= TAIL_OBJECTS
+
+
+class KeyCount:
+    """Polls the key count of the process `run_id` on its own connection, every `seconds`."""
+
+    def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
+        self._address, self._run_id, self._seconds = address, run_id, seconds
+        self._thread = ThreadPoolExecutor(1, "key-count")
+        self._link: Link | None = None
+        self._request: Future[None] | None = None
+        self._next = 0.0
+        self._keys: int | UnsetType = UNSET
+
+    def sample(self) -> int | UnsetType:
+        """Return the latest count; UNSET if the server has not given one."""
+        if time.monotonic() >= self._next and (self._request is None or self._request.done()):
+            self._next = time.monotonic() + self._seconds
+            self._request = self._thread.submit(self._poll)
+            futures.wait([self._request], WAIT_SECONDS)
+        return self._keys
+
+    def close(self) -> None:
+        """Close the connection, without waiting for a reply that is under way."""
+        self._thread.submit(self._disconnect)
+        self._thread.shutdown(wait=False)
+
+    def _poll(self) -> None:
+        was_open = self._link is not None
+        try:
+            self._link = self._link or Link(self._address)
+            info = client.info(self._link)
+        except SturdisError:
+            self._disconnect()
+            if was_open:  # the server may have closed it as idle
+                self._poll()
+            return
+        # After a restart, or while it loads, the server does not count the keys of this chain.
+        if isinstance(info, Unseen) or info.get("run_id") != self._run_id:
+            return
+        if info.get("loading", "0") == "0":
+            self._keys = count_keys(info)
+
+    def _disconnect(self) -> None:
+        if self._link is not None:
+            self._link.close()
+            self._link = None

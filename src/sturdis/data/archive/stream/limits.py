@@ -1,0 +1,149 @@
+"""Reports archives that no installed server can restore, and how to install one that can."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+from sturdis.access.local import binaries
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Proof, SnapshotRecord
+from sturdis.data.archive.notices import Followed, Notice, RestoreLimited, SnapshotBegun
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError, DataError
+from sturdis.model import servers
+from sturdis.model.servers import Release
+from sturdis.text import units
+
+OLDEST_TRANSLATING = (9, 1, 0)
+"""The oldest Valkey that understands the output of `translation`: the embedded one."""
+
+READ_BYTES, READ_OBJECTS = 16 << 20, 200
+"""Up to this size and object count, `status` itself checks an archive never test-restored."""
+
+SHOWN_KEYS = 20
+
+_PACKAGED = ((7, 4), (8, 6), (8, 8))
+"""Release lines of Redis since 7.4 that conda-forge has; for another, a later one is installed."""
+
+_Release = TypeVar("_Release", bound=Release)
+
+
+def translating_server(candidates: Sequence[_Release]) -> _Release | None:
+    """Return the first server that can load a translated archive; None if there is none."""
+    valkeys = (server for server in candidates if server.product == "valkey")
+    return next((server for server in valkeys if server.version >= OLDEST_TRANSLATING), None)
+
+
+def how_to_get(archived: str) -> str:
+    """Return advice on installing a server that can restore the archived release in full."""
+    release = servers.parse_release(archived)
+    if release is None:
+        return "add --server PATH, with the release that was archived"
+    line = "{}.{}".format(*release.version)
+    is_packaged = release.product == "redis" and release.version[:2] in _PACKAGED
+    program, folder = f"{release.product}-server", f"./{release.product}-{line}"
+    package = f"{program}={line}" if is_packaged else f"'{program}>={line}'"
+    return (
+        f"`micromamba create --yes --prefix {folder} --channel conda-forge {package}`, then add "
+        f"--server {folder}/bin/{program}; for data of modules, name a script that starts it "
+        "with them"
+    )
+
+
+def no_reader(archived: str, why: str) -> DataError:
+    """Return the error that no server here loads an archive at all."""
+    what = f"no server here can load this archive of {archived or 'an unknown release'}"
+    return DataError("data.newer_server", what, why=why, do=how_to_get(archived))
+
+
+def only_queues(archived: str, left_out: Sequence[str]) -> DataError:
+    """Return the error that the embedded server cannot hold some keys of an archive."""
+    return DataError(
+        "data.newer_server",
+        f"only the queues of this archive of {archived} can be restored on this machine",
+        why=f"no server here can hold {units.listed(left_out, SHOWN_KEYS)}",
+        do=how_to_get(archived),
+    )
+
+
+def restore_problems(store: Store, chains: Sequence[Chain], proof: Proof | None) -> list[str]:
+    """Return why this machine cannot restore the latest point, using only cheap checks.
+
+    Test restores (`proof` is the last one) find all other problems. Until the first has run, a
+    small archive is searched for keys that no installed server can hold.
+    """
+    chain = next((chain for chain in reversed(chains) if chain.snapshots), None)
+    if chain is None:
+        return []
+    try:
+        record = segments.read_record(store, chain, chain.snapshots[-1])
+        archived, installed = servers.parse_release(record.server), binaries.installed()
+        if archived is None or any(servers.can_read(server, archived) for server in installed):
+            return []
+        is_proven = proof is not None and proof.time_ms >= chain.begun_ms
+        if translating_server(installed) is None:
+            error = no_reader(record.server, _shown_installed(installed))
+        elif not is_proven and (left_out := _read_left_out(store, chain, record)):
+            error = only_queues(record.server, left_out)
+        else:
+            return []
+    except ArchiveError:  # `status` reports damage itself, and runs without the key of a store
+        return []
+    except (ValueError, IndexError) as unknown:
+        error = no_reader(record.server, f"its snapshot: {unknown}")
+    return [f"{error.what}: {error.why}; to restore or prove it whole: {error.do}"]
+
+
+def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[str, ...]:
+    """Return what translating a chain's latest point would drop. Large chains are skipped."""
+    from sturdis.data.archive.stream.translation import Translator
+
+    place, translator = chain.snapshots[-1], Translator()
+    later = [stored for stored in chain.segments if stored.behind > place.number]
+    stream_bytes = later[-1].place.offset - place.offset if later else 0
+    if record.size + stream_bytes > READ_BYTES or len(later) > READ_OBJECTS:
+        return ()
+    snapshot = b"".join(segments.read_snapshot(store, chain, place, record))
+    deque(translator.snapshot(snapshot), maxlen=0)
+    for segment in segments.read_chained(store, chain, later, place.number, record.link):
+        translator.stream(segment.body)
+    return translator.left_out()
+
+
+def _shown_installed(installed: Sequence[Release]) -> str:
+    releases = ", ".join(map(str, installed)) or "none"
+    return f"a restore loads it into a scratch server first; installed: {releases}"
+
+
+def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:
+    """Yield the reasons why an exact restore of a release is not possible on this machine."""
+    # A newer version may write nothing new. If it does, the restore test reports exactly what.
+    may_translate = archived.known or archived.newer_than_tables
+    is_translated = may_translate and translating_server(installed) is not None
+    if not is_translated and not any(servers.can_follow(server, archived) for server in installed):
+        yield RestoreLimited(
+            f"no server on this machine is known to load an archive of {archived}",
+            _shown_installed(installed),
+            f"put {archived} or newer on PATH, or restore with --server PATH",
+        )
+    if archived.too_old:
+        yield RestoreLimited(
+            f"keys of {archived} may expire later after a restore than they would have",
+            "it replicates a time to live, not a time of expiry, so the time starts again",
+            "move to Redis 7.0 or newer if that matters",
+        )
+
+
+def with_limits(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
+    """Return `notify`, extended to report the limits once for each release that is archived."""
+    reported: set[str] = set()
+
+    def extended(notice: Notice) -> None:
+        if isinstance(notice, SnapshotBegun | Followed) and notice.server not in reported:
+            reported.add(notice.server)
+            if archived := servers.parse_release(notice.server):
+                for limit in limits(archived, binaries.installed()):
+                    notify(limit)
+        notify(notice)
+
+    return extended

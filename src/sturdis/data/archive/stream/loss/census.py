@@ -1,0 +1,337 @@
+"""The jobs that a server had at a point of its archive, read from a snapshot and the stream.
+
+The rows are in a temporary SQLite database, which needs the disk only beyond 32 MiB: about 600,000
+jobs.
+
+A gap is a time in which nothing was archived, as during a restart of the server.
+"""
+
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from sturdis.data.archive import losses
+from sturdis.data.archive.losses import MARKS, Comparison, EventId, Events, LostQueue
+from sturdis.data.archive.stream.loss.snapshot_keys import HASHES, Key
+from sturdis.data.archive.stream.parsing import DELETES, Write
+from sturdis.model.bullmq.layout import Owners
+from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.rdb import layouts
+
+_SPARE, _STAGING = b"sturdis:restore:spare", b"sturdis:restore:staging"
+"""The marker keys of the staging databases of `restore --replace`; see data/restore/swap.py."""
+
+_SCHEMA = """
+PRAGMA journal_mode = OFF;
+PRAGMA cache_size = -32768;
+CREATE TABLE jobs (
+    db INTEGER, key BLOB, timestamp INTEGER, due_ms INTEGER, is_named INTEGER, is_finished INTEGER,
+    PRIMARY KEY (db, key)
+) WITHOUT ROWID;
+CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (db, key));
+CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
+CREATE INDEX marks_of_queue ON marks (db, key);
+"""
+"""`parts` has the keys that identify a queue: `meta`, `id` (with value), `events` (last id)."""
+
+_SET_STATE = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
+
+_TABLES = ("jobs", "parts", "marks")
+_PARTS = (b":meta", b":id", b":events")
+_JOB_FIELDS = frozenset((b"timestamp", b"opts", b"delay", b"returnvalue", b"finishedOn"))
+_LONGEST_NUMBER = 18
+
+COMPLETED, FAILED = 1, 2
+
+
+class Job(NamedTuple):
+    """A job's identity, and the facts that show whether it may have run."""
+
+    id: bytes
+    timestamp: int
+    due_ms: int
+    is_named: bool
+    """Whether the application chose its id."""
+    is_finished: int
+    """`COMPLETED` or `FAILED`; 0 if it is neither."""
+
+
+def _number(text: bytes | None) -> int:
+    digits = (text or b"").partition(b".")[0]
+    return int(digits) if digits.isdigit() and len(digits) <= _LONGEST_NUMBER else 0
+
+
+def timestamp_of(fields: Mapping[bytes, bytes]) -> int | None:
+    """Return the timestamp in a job hash's fields; None if the hash is not a job."""
+    return _number(fields[b"timestamp"]) if b"timestamp" in fields and b"opts" in fields else None
+
+
+def hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
+    """Return the fields that a command writes to a hash."""
+    if name in (b"HSET", b"HMSET"):
+        return dict(zip(words[2::2], words[3::2], strict=False))
+    if name == b"RESTORE" and words[3][0] in HASHES:
+        return Key.of_dump(words[3]).fields()
+    return {}
+
+
+class Census:
+    """The queues and jobs of a server. Methods raise `sqlite3.Error` if the disk is full."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.executescript(_SCHEMA)
+        self._run = self._database.execute
+        self._owners: dict[int, Owners] = {}
+        self.staging: set[int] = set()
+        """The staging databases of `restore --replace`."""
+
+    def close(self) -> None:
+        """Remove the temporary database."""
+        self._database.close()
+
+    def load(self, db: int, name: bytes, key: Key) -> None:
+        """Add a key of a snapshot."""
+        if name in (_SPARE, _STAGING) and key.kind == layouts.STRING:
+            self._mark(db, name, key.string())
+        elif key.kind in HASHES:
+            self._set_fields(db, name, key.fields(None if name.endswith(MARKS) else _JOB_FIELDS))
+        elif key.kind == layouts.STRING and name.endswith(b":id"):
+            self._set_part(db, name, key.string())
+        elif key.kind in layouts.STREAMS and name.endswith(b":events"):
+            self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.as_file())
+
+    def apply(self, write: Write) -> None:
+        """Apply a replicated command to the queues and jobs."""
+        db, name, words = write
+        key = words[1] if len(words) > 1 else b""
+        if name == b"SET" and key in (_SPARE, _STAGING):
+            self._mark(db, key, words[2])
+        elif name in (b"HSET", b"HMSET"):
+            self._set_fields(db, key, hash_fields(name, words))
+        elif name == b"XADD" and key.endswith(b":events"):
+            self._set_part(db, key, _entry_id(words))
+        elif name in DELETES:
+            self._delete(db, words[1:])
+        elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(words[2:]):
+            self._run(_SET_STATE, (False, db, key))  # it is retried
+        elif name in (b"INCR", b"INCRBY", b"SET") and key.endswith(b":id"):
+            before = 0 if name == b"SET" else _number(self._part(db, key))
+            self._set_part(db, key, b"%d" % (before + (_number(words[2]) if words[2:] else 1)))
+        elif name == b"RESTORE":
+            self.load(db, key, Key.of_dump(words[3]))
+        elif name in (b"FLUSHALL", b"FLUSHDB"):
+            self._flush(db if name == b"FLUSHDB" else None)
+        elif name == b"SWAPDB":
+            self._swap(int(words[1]), int(words[2]))
+
+    def _mark(self, db: int, key: bytes, value: bytes) -> None:
+        if key == _STAGING or value.startswith(b"%d " % db):
+            self.staging.add(db)
+
+    def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
+        has_ended = bool(_number(fields.get(b"finishedOn")))
+        is_finished = COMPLETED if b"returnvalue" in fields else FAILED * has_ended
+        if (timestamp := timestamp_of(fields)) is not None:
+            due_ms = timestamp + _number(fields.get(b"delay"))
+            row = (db, key, timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
+            self._run("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", row)
+        elif is_finished:
+            self._run(_SET_STATE, (is_finished, db, key))
+        elif key.endswith(b":meta"):
+            self._set_part(db, key, b"")
+        elif key.endswith(MARKS):
+            rows = ((db, key, *field) for field in fields.items())
+            self._database.executemany("INSERT INTO marks VALUES (?, ?, ?, ?)", rows)
+
+    def _set_part(self, db: int, key: bytes, value: bytes, stream: bytes | None = None) -> None:
+        self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?)", (db, key, value, stream))
+
+    def _delete(self, db: int, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            self._run("DELETE FROM jobs WHERE db = ? AND key = ?", (db, key))
+            if key.endswith(_PARTS):
+                self._run("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
+
+    def _flush(self, db: int | None) -> None:
+        self.staging = set() if db is None else self.staging - {db}
+        for table in _TABLES:
+            self._run(f"DELETE FROM {table} WHERE ?1 IS NULL OR db = ?1", (db,))  # noqa: S608
+
+    def _swap(self, first: int, second: int) -> None:
+        for table in _TABLES:
+            for old, new in ((first, -1), (second, first), (-1, second)):
+                self._run(f"UPDATE {table} SET db = ? WHERE db = ?", (new, old))  # noqa: S608
+
+    def _part(self, db: int, key: bytes) -> bytes | None:
+        row = self._run("SELECT value FROM parts WHERE db = ? AND key = ?", (db, key)).fetchone()
+        return row[0] if row else None
+
+    def queues(self) -> list[Queue]:
+        """Return the queues that have jobs. Their `db` is None in database 0."""
+        possible: dict[int, set[Queue]] = {}
+        for db, key in self._run("SELECT db, key FROM parts"):
+            queue = at_base(key.rpartition(b":")[0], db or None)
+            # `cart:42:id` is no queue, and there may be millions of those.
+            if queue and next(self._rows_below(queue), None):
+                possible.setdefault(db, set()).add(queue)
+        self._owners = {db: Owners(candidates) for db, candidates in possible.items()}
+        with_jobs: list[Queue] = []
+        for candidates in possible.values():
+            with_jobs += (queue for queue in candidates if next(self.jobs(queue), None))
+        return sorted(with_jobs, key=str)
+
+    def _rows_below(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:
+        query = (
+            "SELECT key, timestamp, due_ms, is_named, is_finished FROM jobs "
+            "WHERE db = ? AND key > ? AND key < ?"
+        )
+        base = queue.base_bytes
+        return self._run(query, (queue.db or 0, base + b":", base + b";"))
+
+    def jobs(self, queue: Queue) -> Iterator[Job]:
+        """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
+        owners, start = self._owners.get(queue.db or 0), len(queue.key(b""))
+        for key, *values in self._rows_below(queue):
+            owner = owners.locate(key) if owners and b":" in key[start:] else None
+            if owner is None or len(owner[1]) >= len(key) - start:
+                yield Job(key[start:], *values)  # type: ignore[arg-type]
+
+    def job(self, queue: Queue, job: bytes) -> Job | None:
+        """Return the job with an id."""
+        query = "SELECT timestamp, due_ms, is_named, is_finished FROM jobs WHERE db = ? AND key = ?"
+        row = self._run(query, (queue.db or 0, queue.key(job))).fetchone()
+        return Job(job, *row) if row else None
+
+    def has_unfinished(self, queue: Queue) -> bool:
+        """Return whether a queue, or one within it, has a job that is not completed or failed."""
+        query = "SELECT 1 FROM jobs WHERE db = ? AND key > ? AND key < ? AND NOT is_finished"
+        base = queue.base_bytes
+        return self._run(query, (queue.db or 0, base + b":", base + b";")).fetchone() is not None
+
+    def has_marks(self, queue: Queue) -> bool:
+        """Return whether Sturdis has marked a job of a queue as restored or removed."""
+        query = "SELECT 1 FROM marks WHERE db = ? AND key = ?"
+        return self._run(query, (queue.db or 0, queue.key(MARKS))).fetchone() is not None
+
+    def count_keys(self) -> int:
+        """Return the number of job hashes plus `meta`, `id` and `events` keys."""
+        query = "SELECT (SELECT count(*) FROM jobs) + (SELECT count(*) FROM parts)"
+        return int(self._run(query).fetchone()[0])
+
+    def exists(self, queue: Queue) -> bool:
+        """Return whether a queue has a `meta`, `id` or `events` key."""
+        parts = (self._part(queue.db or 0, queue.base_bytes + part) for part in _PARTS)
+        return any(part is not None for part in parts)
+
+    def counter(self, queue: Queue) -> int:
+        """Return the last id that a queue has given out."""
+        return _number(self._part(queue.db or 0, queue.key(b"id")))
+
+    def last_event(self, queue: Queue) -> EventId:
+        """Return the id of a queue's last event."""
+        last = self._part(queue.db or 0, queue.key(b"events"))
+        return tuple(map(_number, last.split(b"-"))) if last else ()
+
+    def events_since(self, queue: Queue, since: EventId) -> Events:
+        """Summarize a queue's events after `since`, from the stream as the snapshot had it."""
+        query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
+        row = self._run(query, (queue.db or 0, queue.key(b"events"))).fetchone()
+        if row is None or row[0] is None:
+            return Events(is_complete=row is None)
+        stream = Key.of_file(row[0])
+        last, is_untrimmed = stream.stream_state()
+        if last <= since:  # this holds even if all entries were trimmed
+            return Events(has_entry=last == since)
+        return losses.events_since(since, stream.entries(since), is_untrimmed=is_untrimmed)
+
+    def credit(self, lost: LostQueue) -> None:
+        """Remove from `lost` the jobs that are present here, or marked as restored."""
+        queue = lost.queue
+        if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
+            lost.clear()  # the whole queue is back as it was, whatever has run since
+            return
+        query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
+        if not lost.has_older_marks:
+            lost.see_marks(self._run(query, (queue.db or 0, queue.key(MARKS))))
+        for job in self.jobs(queue):
+            lost.see(job.id, job.timestamp)
+
+
+def _entry_id(words: Sequence[bytes]) -> bytes:
+    """Return the id in an XADD. The server has replaced `*` by it, and it precedes the fields."""
+    return next((word for word in words[2:] if word[:1].isdigit() and b"-" in word), b"")
+
+
+def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Comparison:
+    """Compare a queue before and after a gap that ends at `time_ms`."""
+    since = before.last_event(queue)
+    comparison = Comparison(
+        exists=after.exists(queue),
+        counter_fell=after.counter(queue) < before.counter(queue),
+        events=after.events_since(queue, since) if since else None,
+        had_only_finished=not before.has_unfinished(queue),
+    )
+    if comparison.went_on and comparison.events:
+        comparison.was_drained = (
+            next(_drained(queue, before, after, comparison.events), None) is not None
+        )
+        return comparison
+    for job in before.jobs(queue):
+        now = after.job(queue, job.id)
+        if now is not None and now.timestamp == job.timestamp:
+            comparison.survivors += 1
+            continue
+        comparison.gone += 1
+        comparison.lacks_job_not_due |= (
+            job.due_ms > max(time_ms, job.timestamp) and not job.is_finished
+        )
+        if now is not None and job.id.isdigit() and not (job.is_named or now.is_named):
+            comparison.has_reused_id = True
+    return comparison
+
+
+def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
+    """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
+    for job in () if events.was_cleaned else before.jobs(queue):
+        # A scheduler replaces its next job without an event.
+        if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):
+            continue
+        now = after.job(queue, job.id)
+        if now is None or now.timestamp != job.timestamp:
+            yield job
+
+
+def count_failed(queue: Queue, before: Census, after: Census | None = None) -> int:
+    """Return how many of a queue's failed jobs `after` lacks; all of them if it is None."""
+    failed = (job for job in before.jobs(queue) if job.is_finished == FAILED)
+    return sum(after is None or after.job(queue, job.id) != job for job in failed)
+
+
+def lost_jobs(
+    queue: Queue, before: Census, after: Census | None = None, seen: Comparison | None = None
+) -> LostQueue:
+    """Return a queue's unfinished jobs that `after` lacks; all of them if it is None."""
+    if after and seen and seen.events and seen.was_drained:
+        drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
+        for job in _drained(queue, before, after, seen.events):
+            drained.add_by_id(job.id, job.timestamp)
+        after.credit(drained)
+        return drained
+    ran = seen.events.ran if seen and seen.events else frozenset()
+
+    def is_lost(job: Job) -> bool:
+        if job.id in ran or job.is_finished:
+            return False
+        now = after.job(queue, job.id) if after else None
+        return now is None or now.timestamp != job.timestamp
+
+    lost = LostQueue(queue, before.last_event(queue))
+    for job in filter(is_lost, before.jobs(queue)):
+        lost.add(job.id, job.timestamp)
+    for job in before.jobs(queue):
+        if job.timestamp in lost.by_timestamp and not is_lost(job):
+            lost.counted.add((losses.saved_id(job.id, job.timestamp), job.timestamp))
+    if after is not None:
+        after.credit(lost)
+    return lost

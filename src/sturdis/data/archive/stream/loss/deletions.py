@@ -1,0 +1,468 @@
+"""Recognises accidents in the replication stream.
+
+A script replicates as its effects, so the stream never says `obliterate`. Each call of Bull and
+BullMQ that deletes jobs leaves its own pattern: docs/restore.md#how-accidents-are-found.
+
+An accident is a bulk deletion of jobs. A unit is one command, or one transaction from MULTI to
+EXEC. A queue's base is `prefix:name`, and a key's suffix is the part after the base.
+"""
+
+import re
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.losses import MARKS
+from sturdis.data.archive.stream.parsing import DELETES, Unit, Write, has_flush, keys_of
+from sturdis.model.aof.resp import OWN_FLUSH
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.layout import Role, classify
+from sturdis.model.bullmq.queues import FINISHED, at_base
+
+Kind = Literal["obliterate", "drain", "clean", "del", "flushdb", "flushall", "remove"]
+
+ACCIDENTS: tuple[Kind, ...] = ("obliterate", "drain", "clean", "del", "flushdb", "flushall")
+"""`del` is a deletion of keys by hand, or an eviction. `remove`, of single jobs, is deliberate."""
+
+FLUSHES: tuple[Kind, ...] = ("flushdb", "flushall")
+
+BATCH_GAP_MS = 2_000
+"""Deletions of one kind that are at most this far apart are one event."""
+
+PAUSE_GAP_MS = 65_000
+"""Longest silence within an obliterate: its steps may fall into segments a minute apart."""
+
+_PROCESSING = frozenset((b"added", b"completed", b"debounced", b"deduplicated", b"failed"))
+"""Events of scripts that delete jobs in the normal course: by retention, or to replace them."""
+
+_TELLTALES = frozenset(
+    (b"completed", b"delayed", b"paused", b"prioritized", b"stalled-check", b"wait")
+)
+"""Key suffixes by which a queue with an unusual prefix is recognised."""
+
+_PREFIXES = 1000
+"""The most unknown key prefixes that a detector remembers. A cache may have any number."""
+
+_STATE_KEYS = frozenset(state.part.encode() for state in STATES)
+_UNFINISHED_KEYS = frozenset(state.part.encode() for state in STATES if state.name not in FINISHED)
+_STATE_REMOVALS = frozenset((b"LREM", b"LSET", b"LTRIM", b"ZREM", b"ZREMRANGEBYRANK"))
+_SCHEDULED_JOB = re.compile(rb"repeat:.*:\d{10,}", re.DOTALL)
+
+# Patterns in the bytes of a segment, which is many times faster to search than to parse.
+_MULTI = b"*1\r\n$5\r\nMULTI\r\n"
+_EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
+_DELETING = (
+    re.compile(rb"\r\n\$(?:3\r\n(?i:DEL)|6\r\n(?i:UNLINK))\r\n"),
+    re.compile(rb":repeat\r\n"),
+)
+_SIGN_OF_PROCESSING = re.compile(
+    rb"\r\nevent\r\n\$\d+\r\n(?:%b)\r\n|:active\r\n\$2\r\n-1\r\n" % b"|".join(sorted(_PROCESSING))
+)
+_PAUSE = re.compile(rb":meta(?:-paused\r\n|\r\n\$6\r\npaused\r\n)")
+_TELLTALE = re.compile(rb":(?:%b)\r\n" % b"|".join(sorted(_TELLTALES)))
+
+
+class Deletion(Struct, frozen=True):
+    """What one command or transaction deleted from one queue, or from a whole database."""
+
+    kind: Kind
+    db: int | None
+    """The database; None for FLUSHALL."""
+    base: bytes = b""
+    """`prefix:name`; empty for a flush."""
+    jobs: int = 0
+    may_be_batch: bool = False
+    """Whether it could also be one batch of an obliterate that has not finished yet."""
+    states: tuple[bytes, ...] = ()
+    """The suffixes of the lists and sorted sets of jobs that were deleted by hand."""
+    listed: int | None = 0
+    """The jobs in `states` or in the flushed databases; None if they were not counted."""
+    is_harmless: bool = False
+    """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
+    has_failed: bool = False
+    """Whether the application took jobs out of the set of failed ones."""
+
+    @property
+    def may_lose_jobs(self) -> bool:
+        """Whether it may be part of an accident that took jobs which had not ended."""
+        if self.kind in FLUSHES:
+            return True
+        if self.is_harmless or not self.jobs:
+            return False
+        return self.may_be_batch if self.kind == "clean" else self.kind != "remove"
+
+
+class Trace(Struct, frozen=True):
+    """The deletions and pauses of one command or transaction that may be part of an accident."""
+
+    history: str
+    offset: int
+    time_ms: int
+    deletions: tuple[Deletion, ...] = ()
+    pauses: tuple[tuple[int, bytes, bool], ...] = ()
+    """(database, `prefix:name`, is_pause) for each queue that it pauses or resumes."""
+
+    def of(self, bases: Collection[bytes]) -> "Trace":
+        """Return a copy with only the flushes and the changes to `bases`; empty means all."""
+        if not bases:
+            return self
+        deletions = tuple(
+            deletion for deletion in self.deletions if not deletion.base or deletion.base in bases
+        )
+        pauses = tuple(pause for pause in self.pauses if pause[1] in bases)
+        return Trace(self.history, self.offset, self.time_ms, deletions, pauses)
+
+
+class Event(Struct):
+    """One call or command as a person issued it, which may span many units."""
+
+    kind: Kind
+    db: int | None
+    base: bytes
+    history: str
+    offset: int
+    """The replication offset just before it."""
+    time_ms: int
+    jobs: int = 0
+    end: int = 0
+    """The offset of its last unit."""
+    is_counted: bool = True
+    """Whether `jobs` includes those of a deleted list or database."""
+    took_unfinished: bool = False
+    took_failed: bool = False
+    """Which states of a queue it took jobs from."""
+
+    @property
+    def position(self) -> str:
+        """The point just before it, as `restore --to` takes it."""
+        return layout.position(self.history, self.offset)
+
+    def values(self) -> dict[str, object]:
+        """Return the JSON fields of the event."""
+        queue = at_base(self.base)
+        names = {"prefix": queue and queue.prefix, "queue": queue and queue.name, "db": self.db}
+        where = {"time_ms": self.time_ms, "position": self.position}
+        return {
+            "accident": self.kind,
+            **where,
+            **names,
+            "jobs": self.jobs if self.is_counted else None,
+        }
+
+    def __str__(self) -> str:
+        least = "" if self.is_counted else "at least "
+        jobs = f": {least}{self.jobs:,} job{'s' * (self.jobs > 1)}" if self.jobs else ""
+        if not self.base:
+            return ("FLUSHALL" if self.db is None else f"FLUSHDB of database {self.db}") + jobs
+        action = "DEL on keys" if self.kind == "del" else self.kind
+        return f"{action} of {at_base(self.base, self.db or None)}{jobs}"
+
+
+def is_usual(base: bytes) -> bool:
+    """Return whether a queue has the default prefix `bull`, so its keys are easy to spot."""
+    return base.startswith(b"bull:") and base.count(b":") == 1
+
+
+class Detector:
+    """Finds the deletions in units.
+
+    Args:
+        bases: The queues to look at, as `prefix:name`; empty means all in the stream.
+    """
+
+    def __init__(self, bases: Iterable[bytes] = ()) -> None:
+        self._bases = set(bases)
+        self._is_learning = not self._bases
+        self._other_prefixes: set[bytes] = set()
+
+    @property
+    def bases(self) -> set[bytes]:
+        """The queues given to the detector, or the custom-prefix queues that it has found."""
+        return self._bases
+
+    def learn(self, bases: Iterable[bytes]) -> None:
+        """Add custom-prefix queues to the known ones, unless the detector has a fixed list."""
+        if self._is_learning:
+            self._bases.update(base for base in bases if not is_usual(base))
+
+    def take_other_prefixes(self) -> set[bytes]:
+        """Return and clear the prefixes of deleted keys that may belong to an unknown queue."""
+        taken, self._other_prefixes = self._other_prefixes, set()
+        return taken
+
+    def may_have_trace(self, body: bytes) -> bool:
+        """Return False if a segment can be skipped: it has no deletion, pause or new queue."""
+        if has_flush(body):
+            return True
+        if not self._is_learning and not any(base + b":" in body for base in self._bases):
+            return False
+        if _PAUSE.search(body) or any(_outside_processing(body, pattern) for pattern in _DELETING):
+            return True
+        ends = (match.start() for match in _TELLTALE.finditer(body)) if self._is_learning else ()
+        named = {body[body.rfind(b"\n", 0, end) + 1 : end] for end in ends}
+        return any(map(self._is_new, named))
+
+    def _is_new(self, base: bytes) -> bool:
+        is_known = is_usual(base) or base in self._bases
+        return not is_known and not base.endswith(b":metrics") and at_base(base) is not None
+
+    def locate(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Return the base of a key's queue and the key's suffix; None if it is of no queue."""
+        end = len(key)
+        while (end := key.rfind(b":", 0, end)) >= 0:
+            if key[:end] in self._bases:
+                return key[:end], key[end + 1 :]
+        if self._is_learning and key.startswith(b"bull:") and (end := key.find(b":", 5)) > 0:
+            return (key[:end], key[end + 1 :]) if at_base(key[:end]) else None
+        return None
+
+    def by_queue(self, unit: Unit) -> dict[tuple[int, bytes], list[Write]]:
+        """Return a unit's writes by database and queue, with suffixes in place of their keys."""
+        by_queue: dict[tuple[int, bytes], list[Write]] = {}
+        for db, name, words in unit.writes:
+            keys = keys_of(name, words)
+            by_base: dict[bytes, list[bytes]] = {}
+            for base, suffix in filter(None, map(self.locate, keys)):
+                by_base.setdefault(base, []).append(suffix)
+            for base, suffixes in by_base.items():
+                relative = [name, *suffixes, *words[1 + len(keys) :]]
+                by_queue.setdefault((db, base), []).append((db, name, relative))
+        return by_queue
+
+    def deletions(self, unit: Unit) -> list[Deletion]:
+        """Return what a unit deleted, except in the normal processing of jobs."""
+        deletions, deletes = [], False
+        for db, name, words in unit.writes:
+            if name == b"FLUSHALL":
+                deletions.append(Deletion("flushall", None, listed=None))
+            elif name == b"FLUSHDB" and OWN_FLUSH not in words:
+                deletions.append(Deletion("flushdb", db, listed=None))
+            elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
+                return []
+            elif len(words) > 1:
+                deletes |= name in DELETES or (name == b"ZREM" and words[1].endswith(b":repeat"))
+                if self._is_learning:
+                    self._learn(words[1:] if name in DELETES else words[1:2])
+        if deletes and not any(map(_is_processing, unit.writes)):
+            self._note_other_prefixes(unit)
+            for (db, base), writes in self.by_queue(unit).items():
+                effects = _Effects.of(writes)
+                if deletion := effects.deletion(db, base):
+                    harmless = effects.is_harmless(deletion.kind)
+                    failed = b"failed" in effects.keys and MARKS not in effects.keys
+                    deletions.append(replace(deletion, is_harmless=harmless, has_failed=failed))
+        return deletions
+
+    def _learn(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            base, _colon, suffix = key.rpartition(b":")
+            if suffix in _TELLTALES and self._is_new(base):
+                self._bases.add(base)
+
+    def _note_other_prefixes(self, unit: Unit) -> None:
+        for _db, name, words in unit.writes:
+            for key in words[1:] if name in DELETES else ():
+                located = self.locate(key)
+                may_be_nested = located is None or b":" in located[1]
+                if may_be_nested and key.count(b":") > 1 and len(self._other_prefixes) < _PREFIXES:
+                    self._other_prefixes.add(key.partition(b":")[0])
+
+    def pauses(self, unit: Unit) -> Iterator[tuple[int, bytes, bool]]:
+        """Yield database and base of the queues that a unit pauses (True) or resumes."""
+        for db, name, words in unit.writes:
+            if len(words) > 1 and words[1].endswith((b":meta", b":meta-paused")):
+                base, _colon, suffix = words[1].rpartition(b":")
+                is_pause = suffix == b"meta-paused" or b"paused" in words[2:3]
+                if is_pause and (self._is_learning or base in self._bases) and at_base(base):
+                    self.learn((base,))
+                    yield db, base, name in (b"HSET", b"SET")
+
+
+def _outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
+    """Return whether a pattern occurs anywhere but in transactions that add or finish a job."""
+    end = 0
+    while match := pattern.search(body, end):
+        start = body.rfind(_MULTI, end, match.start())
+        closing = _EXEC.search(body, start) if start >= 0 else None
+        if closing is None or closing.start() < match.start():
+            return True
+        if not _SIGN_OF_PROCESSING.search(body, start, end := closing.end()):
+            return True
+    return False
+
+
+def _is_processing(write: Write) -> bool:
+    _db, name, words = write
+    match name:
+        case b"LREM":
+            return words[2] == b"-1" and words[1].endswith(b":active")
+        case b"XADD":
+            return _event_of(words) in _PROCESSING
+        case b"HSET" | b"HMSET":
+            return b"finishedOn" in words[2::2] or b"timestamp" in words[2::2]
+        case b"ZADD":
+            return words[1].endswith(b":repeat")
+    return False
+
+
+def _event_of(words: Sequence[bytes]) -> bytes:
+    return words[words.index(b"event") + 1] if b"event" in words[:-1] else b""
+
+
+class _Effects(Struct):
+    """The writes of one unit to one queue, summarised."""
+
+    deletes: list[Sequence[bytes]] = field(default_factory=list)
+    """The suffixes of each DEL."""
+    events: set[bytes] = field(default_factory=set)
+    removals: set[bytes] = field(default_factory=set)
+    """The commands that took ids out of a state."""
+    schedulers: int = 0
+    keys: set[bytes] = field(default_factory=set)
+    """The first suffix of each command."""
+
+    @classmethod
+    def of(cls, writes: Iterable[Write]) -> "_Effects":
+        effects = cls()
+        for _db, name, words in writes:
+            effects.keys.add(words[1])
+            if name in DELETES:
+                effects.deletes.append(words[1:])
+            elif name == b"XADD":
+                effects.events.add(_event_of(words))
+            elif name == b"ZREM" and words[1] == b"repeat":
+                effects.schedulers += len(words) - 2
+            elif name in _STATE_REMOVALS and classify(words[1]).role is Role.STATE:
+                effects.removals.add(name)
+        return effects
+
+    def deletion(self, db: int, base: bytes) -> Deletion | None:
+        suffixes = [suffix for keys in self.deletes for suffix in keys]
+        jobs = sum(map(_is_job, suffixes))
+        if self._ends_obliterate(jobs):
+            return Deletion("obliterate", db, base, jobs)
+        if any(keys[:3] == [b"wait", b"paused", b"meta-paused"] for keys in self.deletes):
+            return Deletion("drain", db, base)  # Bull's `empty`; the jobs follow in a second unit
+        if self.schedulers == 1 and jobs <= 1:
+            return Deletion("remove", db, base, jobs)
+        if jobs and not self.events.isdisjoint((b"cleaned", b"removed")):
+            return Deletion("clean" if b"cleaned" in self.events else "remove", db, base, jobs)
+        if self.schedulers or (jobs and self.removals):
+            return Deletion(self._silent_kind(jobs), db, base, jobs, may_be_batch=True)
+        states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
+        by_hand = Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
+        return by_hand if jobs or any(map(_is_vital, suffixes)) else None
+
+    def is_harmless(self, kind: Kind) -> bool:
+        if MARKS in self.keys:
+            return True
+        # A call of the library also takes each job out of its state; a DEL by hand need not.
+        return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
+
+    def _ends_obliterate(self, jobs: int) -> bool:
+        if any(keys[:2] == [b"events", b"delay"] for keys in self.deletes):
+            return True
+        return [b"meta-paused"] in self.deletes and bool(jobs or [b"id"] in self.deletes)  # Bull
+
+    def _silent_kind(self, jobs: int) -> Kind:
+        """Infer whether a drain, a clean or a remove deleted jobs without emitting an event."""
+        is_bullmq = any(keys[2:3] == [keys[0] + b":dependencies"] for keys in self.deletes)
+        if is_bullmq or self.schedulers or b"LTRIM" in self.removals:
+            return "drain"
+        return "clean" if jobs > 1 or b"LSET" in self.removals else "remove"
+
+
+def _is_job(suffix: bytes) -> bool:
+    role = classify(suffix).role
+    if role is Role.SCHEDULER:
+        return _SCHEDULED_JOB.fullmatch(suffix) is not None
+    return role in (Role.JOB, Role.UNKNOWN) and suffix != b"sturdis"
+
+
+def _is_vital(suffix: bytes) -> bool:
+    """Return whether a key is one that BullMQ itself deletes only in an obliterate."""
+    roles = (Role.STATE, Role.SCHEDULERS, Role.SCHEDULER, Role.JOB_PART)
+    return suffix in (b"id", b"meta") or classify(suffix).role in roles
+
+
+class _Group(Struct):
+    """An event that may still grow, or a pause that may turn out to begin an obliterate."""
+
+    last_ms: int
+    event: Event | None = None
+    pause: Trace | None = None
+    is_open: bool = True
+    hashes: int = 0
+    listed: int = 0
+    """The number of jobs in deleted state keys. Most are also counted in `hashes`."""
+    is_counted: bool = True
+    took_unfinished: bool = False
+    took_failed: bool = False
+
+    def takes(self, deletion: Deletion) -> bool:
+        if self.pause:
+            return deletion.may_be_batch or deletion.kind == "obliterate"
+        if self.event is None or deletion.kind == "drain":
+            return False
+        is_bull_empty = self.event.kind == "drain" and not self.event.jobs
+        return deletion.kind == ("del" if is_bull_empty else self.event.kind)
+
+    def add(self, deletion: Deletion, unit: Trace) -> None:
+        kind, db, base = deletion.kind, deletion.db, deletion.base
+        self.hashes += deletion.jobs
+        self.listed += deletion.listed or 0
+        self.is_counted &= deletion.listed is not None
+        jobs = max(self.hashes, self.listed)
+        if self.event is None or kind == "obliterate":
+            first = self.pause if self.pause and kind == "obliterate" else unit
+            self.event = Event(kind, db, base, first.history, first.offset, first.time_ms)
+        elif self.event.kind == "remove":  # single jobs do not hide a drain of a paused queue
+            self.event.kind = kind
+        self.event.jobs, self.event.end, self.last_ms = jobs, unit.offset, unit.time_ms
+        self.event.is_counted = self.is_counted
+        self.took_unfinished |= not deletion.is_harmless
+        self.took_failed |= deletion.has_failed
+        self.event.took_unfinished, self.event.took_failed = self.took_unfinished, self.took_failed
+        self.is_open = kind != "obliterate" and bool(base)
+
+    def has_ended(self, now_ms: int) -> bool:
+        gap = PAUSE_GAP_MS if self.pause else BATCH_GAP_MS
+        return not self.is_open or now_ms - self.last_ms > gap
+
+
+def events(units: Iterable[Unit], detector: Detector) -> Iterator[Event]:
+    """Yield the events of one chain in the order in which they began."""
+    return grouped(traces(units, detector))
+
+
+def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
+    """Yield the units that delete, pause or resume."""
+    for unit in units:
+        deletions = tuple(detector.deletions(unit))
+        pauses = () if deletions else tuple(detector.pauses(unit))
+        if deletions or pauses:
+            yield Trace(unit.history, unit.offset, unit.time_ms, deletions, pauses)
+
+
+def grouped(found: Iterable[Trace]) -> Iterator[Event]:
+    """Yield the events that the traces of one chain make up, in the order in which they began."""
+    pending: deque[_Group] = deque()
+    latest: dict[tuple[int | None, bytes], _Group] = {}
+    for unit in found:
+        for deletion in unit.deletions:
+            group = latest.get((deletion.db, deletion.base))
+            if group is None or group.has_ended(unit.time_ms) or not group.takes(deletion):
+                group = latest[deletion.db, deletion.base] = _Group(unit.time_ms)
+                pending.append(group)
+            group.add(deletion, unit)
+        for db, base, is_pause in unit.pauses:
+            group = latest[db, base] = _Group(unit.time_ms, pause=unit, is_open=is_pause)
+            pending.append(group)
+        while pending and pending[0].has_ended(unit.time_ms):
+            if event := pending.popleft().event:
+                yield event
+    yield from (group.event for group in pending if group.event)

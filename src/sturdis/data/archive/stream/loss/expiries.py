@@ -1,0 +1,77 @@
+"""Counts the keys that expired during a gap of the archive: a server has not lost those."""
+
+import sqlite3
+from collections.abc import Sequence
+from itertools import pairwise
+
+from sturdis.data.archive.stream.loss.snapshot_keys import Key
+from sturdis.data.archive.stream.parsing import DELETES, Write
+
+_SCHEMA = """
+PRAGMA journal_mode = OFF;
+CREATE TABLE expiring (db INTEGER, key BLOB, PRIMARY KEY (db, key)) WITHOUT ROWID;
+"""
+
+_UNIT_MS = {b"EX": 1000, b"EXPIRE": 1000, b"SETEX": 1000, b"PX": 1, b"PEXPIRE": 1, b"PSETEX": 1}
+"""Commands and options of SET with a relative expiry, which Redis 6.2 replicates as they are."""
+
+
+class Expiries:
+    """The keys that expire by the end of a gap. Methods raise `sqlite3.Error` if the disk is full.
+
+    Args:
+        start_ms: When the gap began. A relative expiry counts from here, the latest possible time.
+        end_ms: When it ended.
+    """
+
+    def __init__(self, start_ms: int, end_ms: int) -> None:
+        self._start_ms, self._end_ms = start_ms, end_ms
+        self._database = sqlite3.connect("")
+        self._database.executescript(_SCHEMA)
+        self._run = self._database.execute
+
+    def close(self) -> None:
+        """Remove the temporary database."""
+        self._database.close()
+
+    def count(self) -> int:
+        """Return the number of keys."""
+        return int(self._run("SELECT count(*) FROM expiring").fetchone()[0])
+
+    def load(self, db: int, name: bytes, key: Key) -> None:
+        """Add a key of a snapshot."""
+        if (expiry_ms := key.expiry_ms()) is not None:
+            self._set(db, name, expiry_ms)
+
+    def apply(self, write: Write) -> None:
+        """Apply a replicated command to the expiries."""
+        db, name, words = write
+        if name in DELETES or name in (b"PERSIST", b"RENAME"):
+            for key in words[1:]:
+                self._set(db, key, None)
+        elif name == b"PEXPIREAT":
+            self._set(db, words[1], int(words[2]))
+        elif name in _UNIT_MS:
+            self._set(db, words[1], self._start_ms + _UNIT_MS[name] * int(words[2]))
+        elif name == b"SET":
+            options = [word.upper() for word in words[3:]]
+            if b"KEEPTTL" not in options:
+                self._set(db, words[1], self._expiry_in(options))
+        elif name == b"FLUSHDB":
+            self._run("DELETE FROM expiring WHERE db = ?", (db,))
+        elif name in (b"FLUSHALL", b"SWAPDB"):
+            self._run("DELETE FROM expiring")
+
+    def _expiry_in(self, options: Sequence[bytes]) -> int | None:
+        for option, value in pairwise(options):
+            if option in (b"PXAT", b"EXAT"):
+                return int(value) * (1000 if option == b"EXAT" else 1)
+            if option in _UNIT_MS:
+                return self._start_ms + _UNIT_MS[option] * int(value)
+        return None
+
+    def _set(self, db: int, key: bytes, expiry_ms: int | None) -> None:
+        if expiry_ms is not None and expiry_ms <= self._end_ms:
+            self._run("INSERT OR IGNORE INTO expiring VALUES (?, ?)", (db, key))
+        else:
+            self._run("DELETE FROM expiring WHERE db = ? AND key = ?", (db, key))

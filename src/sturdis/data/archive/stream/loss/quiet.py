@@ -1,0 +1,46 @@
+"""Finds the bulk deletions in a replication archive that raise no alarm, but can be undone.
+
+Those took only failed jobs, were a `clean`, or emptied a queue that is drained on purpose.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from sturdis.access.bullmq import history
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import losses
+from sturdis.data.archive.losses import QuietLoss
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.model.bullmq.expectations import Expectations
+from sturdis.model.bullmq.queues import Queue, at_base
+
+
+def is_quiet(event: Event, queue: Queue, expected: Expectations) -> bool:
+    """Return whether an event in a queue took jobs that had not completed, but is no loss."""
+    if event.kind == "del":  # a key's name does not show the job's state
+        return False
+    if not event.took_unfinished:
+        return event.took_failed
+    return event.kind == "clean" or expected.excuses(event.kind, queue)
+
+
+def of_events(events: Iterable[Event], expected: Expectations) -> Iterator[QuietLoss]:
+    """Yield the quiet losses among the deletions in single queues."""
+    for event in events:
+        queue = at_base(event.base, event.db or None) if event.base else None
+        if queue and is_quiet(event, queue, expected):
+            file = losses.file_of(event.history, event.end)
+            yield QuietLoss(event.kind, event.position, event.time_ms, file, [queue], event.jobs)
+
+
+def is_restored(link: Link, loss: QuietLoss) -> bool:
+    """Return whether the server has a record of the loss's restore.
+
+    Raises:
+        RefusedError: The user may not read the queues.
+    """
+    for queue in loss.queues:
+        with keyspace.selected(link, queue.db or 0):
+            if not history.has_file(link, queue, loss.file):
+                return False
+    return True

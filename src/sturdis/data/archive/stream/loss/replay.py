@@ -1,0 +1,74 @@
+"""Replays a chain from a snapshot into a model, to learn its data without a server."""
+
+from collections.abc import Callable, Iterator
+from itertools import chain as joined
+from typing import Generic, Protocol, TypeVar
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Place, Segment
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import snapshot_keys
+from sturdis.data.archive.stream.loss.snapshot_keys import Key
+from sturdis.data.archive.stream.parsing import Unit, Write, units
+
+
+class Model(Protocol):
+    """A partial model of a server's data, built from a snapshot and the stream."""
+
+    def load(self, db: int, name: bytes, key: Key) -> None:
+        """Add a key of a snapshot."""
+
+    def apply(self, write: Write) -> None:
+        """Apply a replicated command."""
+
+
+_Model = TypeVar("_Model", bound=Model)
+
+
+def snapshot_before(chain: Chain, offset: int) -> Place:
+    """Return the last snapshot up to an offset; raise `IndexError` if there is none."""
+    return [place for place in chain.snapshots if place.offset <= offset][-1]
+
+
+class Replay(Generic[_Model]):
+    """Moves an empty model forward through a chain, from the last snapshot up to an offset."""
+
+    def __init__(
+        self, store: Store, chain: Chain, offset: int, model: _Model, checkpoint: Callable[[], None]
+    ) -> None:
+        self._store, self._chain, self._checkpoint = store, chain, checkpoint
+        self.place = snapshot_before(chain, offset)
+        self._units: Iterator[Unit] | None = None
+        self.model = model
+
+    def advance(self, offset: int) -> _Model:
+        """Apply the units before an offset, and return the model.
+
+        Raises:
+            ArchiveError: `archive.damaged`; `archive.store`.
+            ValueError: A key cannot be read; also `IndexError`.
+        """
+        if self._units is None:
+            self._units = self._load()
+        if offset > self.place.offset:
+            for unit in self._units:
+                if unit.offset >= offset:
+                    self._units = joined((unit,), self._units)
+                    break
+                for write in unit.writes:
+                    self.model.apply(write)
+        return self.model
+
+    def _load(self) -> Iterator[Unit]:
+        store, chain, place = self._store, self._chain, self.place
+        record = segments.read_record(store, chain, place)
+        for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, place, record)):
+            self._checkpoint()
+            self.model.load(db, key.name, key)
+        later = [entry for entry in chain.segments if entry.behind > place.number]
+        return self._units_of(segments.read_chained(store, chain, later, place.number, record.link))
+
+    def _units_of(self, stream: Iterator[Segment]) -> Iterator[Unit]:
+        for segment in stream:
+            self._checkpoint()
+            yield from units(segment)

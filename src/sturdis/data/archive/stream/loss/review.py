@@ -1,0 +1,492 @@
+"""Searches an archive for jobs that were lost in a restart or a deletion, and later restored.
+
+The result follows from the snapshots and the stream alone, whichever release stored them. The
+object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
+
+A chain is a snapshot and the unbroken replication stream after it; a gap lies between two chains. A
+loss is open until its jobs are restored, or the user accepts it as intended.
+"""
+
+import re
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout, lease, losses, segments
+from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQueue, QuietLoss
+from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.key_count import is_far_less, keys_at_end
+from sturdis.data.archive.stream.loss import census, deletions
+from sturdis.data.archive.stream.loss.accident_index import Index
+from sturdis.data.archive.stream.loss.census import Census
+from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
+from sturdis.data.archive.stream.loss.expiries import Expiries
+from sturdis.data.archive.stream.loss.replay import Replay, snapshot_before
+from sturdis.data.archive.stream.parsing import DELETES, Unit, Write, units
+from sturdis.errors import ArchiveError, suppress_codes
+from sturdis.model import formats
+from sturdis.model.aof.resp import OWN_FLUSH
+from sturdis.model.bullmq.expectations import Expectations
+from sturdis.model.bullmq.layout import Owners
+from sturdis.model.bullmq.queues import Queue, at_base
+
+_FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
+_SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
+
+WITH_DELETIONS = 2
+"""The format version of a review that has a loss with a cause in `OF_ONE_QUEUE`.
+
+A release that knows only version 1 would otherwise take it for damage, forget the loss, and prune
+its jobs.
+"""
+
+KEPT_QUIET = 20
+
+NO_EVIDENCE = "nothing shows whether they have run meanwhile"
+
+
+class Review(Struct):
+    """The open losses and the search position, as stored in `layout.REVIEW`."""
+
+    format: int = formats.FIRST
+    chain: str = ""
+    offset: int = 0
+    """Everything up to this point was read."""
+    losses: list[Loss] = []
+    """The losses that are neither restored nor accepted, oldest first."""
+    explained: list[str] = []
+    """Chains whose drop in key count is explained: most keys were jobs, or have expired."""
+    bases: set[bytes] = set()
+    """The queues of `chain` found so far whose prefix is not `bull`."""
+    of_failed_jobs: list[QuietLoss] = []
+    """The last flushes and restarts that took failed jobs, but no unfinished ones."""
+
+
+class Quiet(Struct, frozen=True):
+    """A part of a chain in which its archiver has seen nothing that may lose jobs."""
+
+    chain: str = ""
+    start: int = 0
+    end: int = 0
+    bases: frozenset[bytes] = frozenset()
+    """The custom-prefix queues found in it, as in `Review.bases`."""
+
+
+class _UnreadableError(Exception):
+    """The jobs at a point of the archive cannot be read."""
+
+
+def load(store: Store, sizes: Mapping[str, int]) -> Review:
+    """Return the stored review; an empty one if there is none, or it is damaged.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        FormatError: `format.newer`.
+    """
+    if layout.REVIEW not in sizes:
+        return Review()
+    with suppress(ValueError), suppress_codes(*UNREADABLE):
+        content = b"".join(segments.decompress(layout.REVIEW, store.read(layout.REVIEW)))
+        formats.require_readable(layout.REVIEW, content, WITH_DELETIONS)
+        return formats.decode(content, Review)
+    return Review()
+
+
+def save(store: Store, review: Review) -> None:
+    """Store a review. If an older one overwrites it, the difference is just read again.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    has_deletions = any(loss.cause in OF_ONE_QUEUE for loss in review.losses)
+    review.format = WITH_DELETIONS if has_deletions else formats.FIRST
+    store.upload(layout.REVIEW, segments.SnapshotUpload((formats.encode(review),)))
+
+
+def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
+    """Return the name of the object that accepts a loss, or its part in one queue."""
+    which = (queue.base, queue.db) if queue else ()
+    return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *which)}"
+
+
+def update(
+    store: Store,
+    review: Review,
+    sizes: Mapping[str, int],
+    quiet: Quiet | None = None,
+    checkpoint: Callable[[], None] = lambda: None,
+) -> None:
+    """Bring a review up to the end of the archive.
+
+    Args:
+        store: The archive's store.
+        review: Changed in place; after an error it can be updated again.
+        sizes: The store's listing, as sizes by name.
+        quiet: A range without deletions, which is skipped while no job is missing.
+        checkpoint: Called between two steps; raises to cancel.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    chains = [chain for chain in layout.chains(sizes.items()) if chain.snapshots]
+    expected = lease.expected(store) if layout.ARCHIVER in sizes else Expectations()
+    for before, chain in zip([None, *chains], chains, strict=False):
+        if chain.name < review.chain:
+            continue
+        with closing(_Reader(store, chain, review, expected, checkpoint)) as reader:
+            if chain.name > review.chain:
+                if before is not None:
+                    reader.read_gap(before)
+                review.chain, review.offset = chain.name, chain.snapshots[0].offset
+                review.bases = set()
+            if quiet and quiet.chain == chain.name and not review.losses:
+                review.bases |= quiet.bases
+                listed = chain.segments[-1].place.offset if chain.segments else 0
+                if quiet.start <= review.offset:
+                    review.offset = max(review.offset, min(quiet.end, listed))
+            with suppress_codes("archive.key"):  # `status` says which points lack their key
+                reader.read_stream()
+    starts = {chain.name: chain.snapshots[0].offset for chain in chains}
+    review.explained = [name for name in review.explained if name in starts]
+    unpruned = [
+        loss for loss in review.losses if starts.get(loss.chain, loss.offset + 1) <= loss.offset
+    ]
+    review.losses = [loss for loss in unpruned if _is_open(loss, sizes, expected)]
+
+
+def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
+    """Remove the accepted and the expected queues from a loss; return whether it is still open."""
+    if acceptance(loss.chain, loss.position) in sizes:
+        return False
+    # Earlier releases wrote this marker when the user accepted, but also by themselves once the key
+    # count recovered. So it counts as the user's decision only if the count has not recovered.
+    has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
+    if has_note and is_far_less(loss.most_keys, loss.keys_before):
+        return False
+    missing = [lost for lost in loss.queues if lost.jobs]
+    unaccepted = [
+        lost
+        for lost in missing
+        if acceptance(loss.chain, loss.position, lost.queue) not in sizes
+        and not expected.excuses(loss.cause, lost.queue)
+    ]
+    if loss.queues and not unaccepted:
+        return False
+    for queue in unaccepted:
+        queue.counted = {job for job in queue.counted if job[1] in queue.by_timestamp}
+    loss.queues = unaccepted
+    loss.is_partly_accepted |= len(unaccepted) < len(missing)
+    return True
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except ArchiveError as error:
+        if error.code not in UNREADABLE:
+            raise
+        raise _UnreadableError(error.what) from error
+    except (ValueError, IndexError) as error:
+        raise _UnreadableError(f"the archived keys cannot be read: {error}") from error
+    except sqlite3.Error as error:
+        raise _UnreadableError(f"a temporary file cannot be written: {error}") from error
+
+
+class _Reader:
+    """Adds what one chain shows to a review."""
+
+    def __init__(
+        self,
+        store: Store,
+        chain: Chain,
+        review: Review,
+        expected: Expectations,
+        checkpoint: Callable[[], None],
+    ) -> None:
+        self._store, self._chain, self._expected = store, chain, expected
+        self._review, self._checkpoint = review, checkpoint
+        self._replay: Replay[Census] | None = None
+        self._detector = Detector()
+        self._events: dict[tuple[int | None, bytes], list[Event]] | None = None
+
+    def close(self) -> None:
+        if self._replay is not None:
+            self._replay.model.close()
+        self._replay = None
+
+    def _census(self, offset: int) -> Census:
+        """Return the server's queues and jobs at an offset. Offsets must not decrease."""
+        try:
+            with _reading():
+                if self._replay and self._replay.place != snapshot_before(self._chain, offset):
+                    self.close()  # the later snapshot is the shorter way
+                if self._replay is None:
+                    self._replay = Replay(
+                        self._store, self._chain, offset, Census(), self._checkpoint
+                    )
+                return self._replay.advance(offset)
+        except _UnreadableError:
+            self.close()  # a later snapshot may be intact
+            raise
+
+    def _missing(self) -> list[LostQueue]:
+        return [queue for loss in self._review.losses for queue in loss.queues]
+
+    def _add(self, loss: Loss) -> None:
+        known = [
+            (other_loss.chain, other_loss.position, other_loss.unknown)
+            for other_loss in self._review.losses
+        ]
+        if (loss.queues or loss.unknown) and (loss.chain, loss.position, loss.unknown) not in known:
+            self._review.losses.append(loss)
+
+    def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
+        """Remember a flush or a restart that is no loss, if it took failed jobs."""
+        is_loss = any(
+            other.position == loss.position and any(lost.jobs for lost in other.queues)
+            for other in self._review.losses
+        )
+        if (queues := [queue for queue, jobs in failed.items() if jobs]) and not is_loss:
+            file = losses.file_of(loss.position.rpartition(":")[0], loss.offset)
+            jobs = sum(failed.values())
+            quiet = QuietLoss(loss.cause, loss.position, loss.time_ms, file, queues, jobs)
+            earlier = [other for other in self._review.of_failed_jobs if other != quiet]
+            self._review.of_failed_jobs = [*earlier, quiet][-KEPT_QUIET:]
+
+    def read_gap(self, before: Chain) -> None:
+        """Compare the end of the chain before with the snapshot that this one begins with."""
+        first, last = self._chain.snapshots[0], before.last
+        position = layout.position(before.history, last.offset)
+        loss = Loss("restart", before.name, position, last.time_ms, self._chain.name)
+        try:
+            with _reading(), ExitStack() as stack:
+                after = self._census(first.offset)
+                for lost in self._missing():
+                    after.credit(lost)
+                self._describe(loss, before)
+                replay = Replay(self._store, before, loss.offset, Census(), self._checkpoint)
+                stack.callback(replay.model.close)
+                are_keys_jobs = self._compare(loss, replay.advance(loss.offset), after)
+                if are_keys_jobs or self._have_keys_expired(loss, before):
+                    self._review.explained.append(self._chain.name)
+        except _UnreadableError as error:
+            if not loss.position.startswith(self._chain.history):  # else it has not restarted
+                self._add(replace(loss, unknown=str(error)))
+
+    def _describe(self, loss: Loss, before: Chain) -> None:
+        store, chain = self._store, self._chain
+        if chain_end := segments.end_of(store, before):
+            loss.position = layout.position(chain_end[0].history, chain_end[1].offset)
+            loss.time_ms = chain_end[0].time_ms
+        loss.keys_before = keys_at_end(store, before)[0]
+        loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
+        loss.most_keys = loss.keys_after
+
+    def _compare(self, loss: Loss, before: Census, after: Census) -> bool:
+        """Record the jobs lost in a gap, and return whether jobs explain the key count.
+
+        They do if at least half of the keys belonged to queues, and no queue's verdict is unknown.
+        """
+        time_ms = self._chain.snapshots[0].time_ms
+        queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
+        comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
+        verdicts = losses.judge(
+            comparisons, is_same_history=loss.position.startswith(self._chain.history)
+        )
+        for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
+            matching = (queue for queue in queues if verdicts[queue] == verdict)
+            lost = (
+                census.lost_jobs(queue, before, after, comparisons[queue]) for queue in matching
+            )
+            if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
+                self._add(replace(loss, queues=missing, unknown=unknown))
+        gone = (queue for queue in queues if verdicts[queue] == "lost")
+        self._add_failed(loss, {queue: census.count_failed(queue, before, after) for queue in gone})
+        return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
+
+    def _have_keys_expired(self, loss: Loss, before: Chain) -> bool:
+        """Return whether the server came back with far fewer keys only because they expired."""
+        if not is_far_less(loss.keys_after, loss.keys_before):
+            return False
+        with closing(Expiries(loss.time_ms, self._chain.snapshots[0].time_ms)) as expiries:
+            replay = Replay(self._store, before, loss.offset, expiries, self._checkpoint)
+            expired = replay.advance(loss.offset).count()
+        return not is_far_less(loss.keys_after, loss.keys_before - expired)
+
+    def read_stream(self) -> None:
+        """Read the segments that the review has not seen."""
+        review, objects = self._review, self._chain.segments
+        start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
+        unread = replace(self._chain, segments=objects[start:])
+        self._detector.learn(review.bases)
+        review.bases = self._detector.bases
+        for segment in self._read(unread):
+            if segment.head.end > review.offset:
+                self._read_segment(segment)
+                review.offset = segment.head.end
+
+    def _read(self, chain: Chain) -> Iterator[Segment]:
+        for segment in segments.read_intact(self._store, chain):
+            self._checkpoint()
+            yield segment
+
+    def _read_segment(self, segment: Segment) -> None:
+        body, missing = segment.body, self._missing()
+        for loss in self._review.losses:
+            loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
+        may_restore = bool(missing) and (
+            any(lost.queue.key(b"") in body for lost in missing) or _SWAP.search(body) is not None
+        )
+        if not (may_restore or self._detector.may_have_trace(body)):
+            return
+        returns = _Returns(missing)
+        for unit in units(segment):
+            names = {name for _db, name, words in unit.writes if words[1:] != [OWN_FLUSH]}
+            if unit.offset < self._review.offset:
+                continue
+            if b"SWAPDB" in names:  # a whole restore, which flushes what it has replaced
+                self._read_swap(unit)
+            elif not names.isdisjoint(_FLUSHES):
+                self._read_flush(unit)
+                returns = _Returns(self._missing())
+            else:
+                if self._read_deletions(unit):
+                    returns = _Returns(self._missing())
+                returns.see(unit)
+
+    def _read_swap(self, unit: Unit) -> None:
+        with suppress(_UnreadableError), _reading():  # then the jobs are not known to be back
+            for lost in self._missing():
+                self._census(unit.offset + 1).credit(lost)
+
+    def _read_flush(self, unit: Unit) -> None:
+        flushed = {(name, db) for db, name, _words in unit.writes if name in _FLUSHES}
+        is_all = any(name == b"FLUSHALL" for name, _db in flushed)
+        chain, cause = self._chain.name, _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
+        loss = Loss(cause, chain, unit.position, unit.time_ms, chain)
+        failed = {}
+        try:
+            with _reading():
+                before = self._census(unit.offset)
+                for queue in before.queues():
+                    db = queue.db or 0
+                    if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
+                        loss.queues.append(census.lost_jobs(queue, before))
+                        failed[queue] = census.count_failed(queue, before)
+        except _UnreadableError as error:
+            loss.queues, loss.unknown = [], str(error)
+        self._add(loss)
+        self._add_failed(loss, failed)
+
+    def _read_deletions(self, unit: Unit) -> bool:
+        """Add the unfinished jobs that a unit deletes; return whether there were any."""
+        has_lost = False
+        for deletion in self._detector.deletions(unit):
+            queue = at_base(deletion.base, deletion.db or None)
+            if queue is None or not deletion.may_lose_jobs:
+                continue
+            event = self._event_of(unit, deletion)
+            cause = next((kind for kind in OF_ONE_QUEUE if kind == event.kind), None)
+            if cause is None and deletion.kind == "clean":  # it was no step of an obliterate
+                continue
+            if self._expected.excuses(cause or "drain", queue):  # which saves a replay
+                continue
+            chain = self._chain.name
+            loss = Loss(cause or "drain", chain, event.position, event.time_ms, chain)
+            if any(old.unknown and old.position == loss.position for old in self._review.losses):
+                continue
+            writes = self._detector.by_queue(unit)[queue.db or 0, deletion.base]
+            try:
+                with _reading():
+                    taken = _taken(self._census(unit.offset), queue, writes)
+            except _UnreadableError as error:
+                self._add(replace(loss, unknown=str(error)))
+                continue
+            if taken.jobs:
+                self._add_step(loss, taken, event.end)
+                has_lost = True
+        return has_lost
+
+    def _event_of(self, unit: Unit, deletion: Deletion) -> Event:
+        """Return the event, such as an obliterate, that a deletion is one step of."""
+        if self._events is None:
+            events: dict[tuple[int | None, bytes], list[Event]] = {}
+            start = self._chain.snapshots[0].offset  # no restore reaches further back
+            traces = Index(self._store).traces(self._chain, self._read)
+            for event in deletions.grouped(trace for trace in traces if trace.offset >= start):
+                if event.end >= unit.offset:
+                    events.setdefault((event.db, event.base), []).append(event)
+            self._events = events
+        for event in self._events.get((deletion.db, deletion.base), ()):
+            if event.offset <= unit.offset <= event.end:
+                return event
+        where = (unit.history, unit.offset, unit.time_ms)
+        return Event(deletion.kind, deletion.db, deletion.base, *where, end=unit.offset)
+
+    def _add_step(self, loss: Loss, taken: LostQueue, end: int) -> None:
+        """Merge jobs into the loss of the same event, which spans `loss.offset` to `end`."""
+        for earlier in self._review.losses:
+            is_of_call = earlier.chain == loss.chain and loss.offset <= earlier.offset <= end
+            if not is_of_call or earlier.unknown or earlier.cause not in OF_ONE_QUEUE:
+                continue
+            for lost in earlier.queues:
+                if lost.queue == taken.queue:
+                    lost.by_id |= taken.by_id
+                    lost.schedulers |= taken.schedulers
+                    # Only its last step shows that it was an obliterate, which began with a pause.
+                    earlier.cause, earlier.position = loss.cause, loss.position
+                    earlier.time_ms = loss.time_ms
+                    return
+            if earlier.offset == loss.offset:  # one command has hit several queues
+                earlier.queues.append(taken)
+                return
+        self._review.losses.append(replace(loss, queues=[taken]))
+
+
+def _taken(before: Census, queue: Queue, writes: Sequence[Write]) -> LostQueue:
+    """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
+    taken = LostQueue(queue, has_older_marks=before.has_marks(queue))
+    if (queue.db or 0) in before.staging:
+        return taken
+    for _db, name, words in writes:
+        for suffix in words[1:] if name in DELETES else ():
+            job = before.job(queue, suffix)
+            if job is not None and not job.is_finished:
+                taken.add_by_id(job.id, job.timestamp)
+    return taken
+
+
+class _Returns:
+    """Finds the commands that write a missing job again."""
+
+    def __init__(self, missing: list[LostQueue]) -> None:
+        self._missing: dict[tuple[int, str], list[LostQueue]] = {}
+        for lost in missing:
+            self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
+        self._owners = Owners(lost.queue for lost in missing)
+
+    def see(self, unit: Unit) -> None:
+        writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
+        for write in sorted(writes, key=lambda write: not write[2][1].endswith(MARKS)):
+            self._see(write)
+
+    def _see(self, write: Write) -> None:
+        db, name, words = write
+        if (located := self._owners.locate(words[1])) is None:
+            return
+        try:
+            fields = census.hash_fields(name, words)
+        except (ValueError, IndexError):  # the payload of a newer server
+            return
+        (queue, suffix), timestamp = located, census.timestamp_of(fields)
+        for lost in self._missing.get((db, queue.base), ()):
+            if suffix == MARKS:
+                lost.see_marks(fields.items())
+            elif timestamp is not None:
+                lost.see(suffix, timestamp)

@@ -1,0 +1,247 @@
+"""Finds data that only the archive still holds: lost jobs, or the keys of an emptied server.
+
+The archive is still intact and current, so no other check shows that its latest point is the wrong
+one to restore: docs/decisions/archive.md#lost-jobs.
+
+Such a loss is called a shrinkage. A chain is a snapshot and the unbroken replication stream after
+it. The review is the cached result of the search for lost jobs; see review.py.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import pairwise
+
+from msgspec import Struct
+
+from sturdis.data.archive import layout, losses, segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.losses import OF_ONE_QUEUE, Cause, Loss
+from sturdis.data.archive.notices import Shrunk
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stream.key_count import is_far_less, keys_at_end
+from sturdis.data.archive.stream.loss import review
+from sturdis.data.archive.stream.loss.review import Review
+from sturdis.errors import ArchiveError
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+
+MOST_CHAINS = 50
+"""How many of the newest chains are compared by their key counts; each takes a few requests."""
+
+MADE_UP = b"the key count has recovered"
+"""Content of `layout.ACCEPTED` once the key count has recovered. Lost jobs are still reported."""
+
+_EVENTS: Mapping[Cause, str] = {
+    "restart": "the server came back",
+    "flushall": "a FLUSHALL",
+    "flushdb": "a FLUSHDB",
+    "obliterate": "an obliterate",
+    "drain": "a drain",
+    "del": "a DEL or an eviction",
+}
+
+
+class MissingJobs(Struct, frozen=True):
+    """The lost jobs of a queue that are not back."""
+
+    prefix: str
+    queue: str
+    db: int
+    jobs: int
+
+    @property
+    def name(self) -> Queue:
+        """The queue."""
+        return Queue(self.prefix, self.queue, self.db or None)
+
+
+class Shrinkage(Struct, frozen=True):
+    """A point after which the server lacked jobs, or had far fewer keys."""
+
+    chain: str
+    """The chain that goes on after it."""
+    keys_before: int
+    keys_after: int
+    """The key counts before and after; both 0 for a deletion, where keys are not counted."""
+    position: str
+    """The last position before the loss, as `restore --to` takes it."""
+    time_ms: int
+    """The time of that position."""
+    cause: Cause = "restart"
+    held_chain: str = ""
+    """The chain that has the lost jobs; empty if only the key count fell."""
+    queues: tuple[MissingJobs, ...] = ()
+    unknown: str = ""
+    """Why the loss is uncertain. Its data is then kept, but raises no alarm."""
+    is_partly_accepted: bool = False
+
+    def __str__(self) -> str:
+        when = layout.shown_time(self.time_ms)
+        if not self.held_chain:
+            return (
+                f"the server came back with {self.keys_after} keys, and the archive holds "
+                f"{self.keys_before} at {when}"
+            )
+        event = _EVENTS[self.cause]
+        if not self.queues:
+            return f"jobs of {when} may be missing since {event}: {self.unknown}"
+        count = sum(missing.jobs for missing in self.queues)
+        names = units.listed([missing.name.short for missing in self.queues], 5)
+        jobs = f"{count:,} job{'s' * (count != 1)} of {names}, which the archive holds at {when}"
+        if self.unknown:
+            return f"since {event}, it may lack {jobs}: {self.unknown}"
+        return f"since {event}, {'it' if self.cause == 'restart' else 'the server'} lacks {jobs}"
+
+    def advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
+        """Return the commands that restore what is missing, or accept its loss."""
+        accept = PLAIN.sturdis("archive", "accept", store, "--to", self.position)
+        if self.held_chain and not self.unknown:
+            is_narrow = self.is_partly_accepted or self.cause in OF_ONE_QUEUE
+            lost = [missing.name for missing in self.queues]
+            target = losses.target_for(target, lost)
+            return losses.advice(store, self.position, target, lost if is_narrow else [], options)
+        if self.held_chain:
+            return f"that point is kept, for --to {self.position}, until you run {accept}"
+        restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
+        return losses.alternatives(restore, accept)
+
+    def notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
+        """Return the notice with which an archiver reports this loss."""
+        why = "a restore of the latest point would lack them; nothing that holds them is pruned"
+        return Shrunk(str(self), why, self.advice(store, target, options))
+
+
+def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
+    """Return the latest restart within `chains` that certainly lost data, or None.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    later = [chain.name for chain in chains if chain.snapshots][1:]
+    if not later:
+        return None
+    shrinkages = listed(store, chains, reviewed(store))
+    certain = [
+        shrinkage
+        for shrinkage in shrinkages
+        if shrinkage.cause == "restart" and not shrinkage.unknown
+    ]
+    return next((shrinkage for shrinkage in reversed(certain) if shrinkage.chain in later), None)
+
+
+def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+    """Return each chain that is followed by a restart with data loss.
+
+    That means that most keys were gone, or that jobs were lost and are still missing.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    restorable = [chain for chain in chains if chain.snapshots]
+    lost = reviewed(store).losses if restorable[1:] else []
+    names = {loss.chain for loss in lost if loss.cause == "restart" and not loss.unknown}
+    before_loss = []
+    for before, after in pairwise(restorable):
+        # Only its start counts: producers soon make up for the number of keys.
+        start = Chain(after.name, after.snapshots[:1], ())
+        if before.name in names or any(of_keys(store, [before, start], ())):
+            before_loss.append(before)
+    return before_loss
+
+
+def reviewed(store: Store, sizes: Mapping[str, int] | None = None) -> Review:
+    """Load the review and update it in memory. `sizes` is the store's listing, if known.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    sizes = dict(store.objects()) if sizes is None else sizes
+    current = review.load(store, sizes)
+    review.update(store, current, sizes)
+    return current
+
+
+def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkage]:
+    """Return the losses that are neither accepted nor restored, oldest first.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    shrinkages = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
+    return sorted(shrinkages, key=lambda shrinkage: shrinkage.time_ms)
+
+
+def of_jobs(loss: Loss) -> Shrinkage:
+    """Return the summary of a loss."""
+    queues = tuple(
+        MissingJobs(lost.queue.prefix, lost.queue.name, lost.queue.db or 0, lost.jobs)
+        for lost in loss.queues
+    )
+    return Shrinkage(
+        loss.next_chain, loss.keys_before, loss.keys_after, loss.position, loss.time_ms, loss.cause,
+        loss.chain, queues, loss.unknown, loss.is_partly_accepted,
+    )  # fmt: skip
+
+
+def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> Iterator[Shrinkage]:
+    """Yield the chains that began with far fewer keys and have not recovered, the newest first.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    complete = [chain for chain in chains if chain.snapshots][-MOST_CHAINS:]
+    if all(chain.name in skipped for chain in complete[1:]):
+        return
+    most_since, later = 0, None
+    for chain in reversed(complete):
+        try:
+            keys, is_at_end = keys_at_end(store, chain)
+            if later is not None and later.name not in skipped and is_far_less(most_since, keys):
+                after = segments.read_record(store, later, later.snapshots[0]).keys
+                # An older count proves nothing against a server that has kept some keys.
+                is_loss = is_far_less(after, keys) and (is_at_end or not after)
+                if is_loss and not stores.exists(store, _acceptance(later.name)):
+                    yield Shrinkage(later.name, keys, after, *_end(store, chain))
+        except ArchiveError as error:
+            if error.code not in UNREADABLE:  # `status` and `verify` report those
+                raise
+            keys = 0
+        most_since, later = max(most_since, keys), chain
+
+
+def accept(store: Store, found: Shrinkage, queues: Collection[Queue] = ()) -> None:
+    """Record that a loss is accepted, as a whole or only in some queues.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    names = [
+        review.acceptance(found.held_chain, found.position, queue) for queue in queues or (None,)
+    ]
+    for name in names if found.held_chain else (_acceptance(found.chain),):
+        with suppress(ExistsError):
+            store.create(name, b"")
+
+
+def note_recovery(store: Store, found: Shrinkage) -> None:
+    """Record that the key count has recovered, so that a later, normal drop is ignored.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    with suppress(ExistsError):
+        store.create(_acceptance(found.chain), MADE_UP)
+
+
+def _acceptance(chain: str) -> str:
+    return f"{chain}/{layout.ACCEPTED}"
+
+
+def _end(store: Store, chain: Chain) -> tuple[str, int]:
+    last, end = segments.end_of(store, chain) or (None, None)
+    if last is None or end is None:
+        raise ValueError(f"{chain.name} has no snapshot")
+    return layout.position(last.history, end.offset), last.time_ms

@@ -1,0 +1,175 @@
+"""Reads the keys of a snapshot as it is downloaded, with no server and no temporary file."""
+
+import struct
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
+
+from sturdis.data.archive.losses import EventId
+from sturdis.model.rdb import layouts, packed, records, templates, values
+from sturdis.model.rdb.records import Reader, Record, RecordError, UnknownTypeError
+
+LARGEST_KEY = 48 << 20
+"""The largest key that is held in memory, in bytes. The archiver's pod has 256 MiB."""
+
+HASHES = frozenset(
+    (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
+)
+
+_FIRST_OF_VALKEY = 80
+_ZIPPED_SORTED_SET = 12
+_EXPIRY_MS = 252
+_DELETED, _SAME_FIELDS = 1, 2
+
+
+class Key:
+    """A key and its value. Methods raise `ValueError` or `IndexError` if that is damaged."""
+
+    def __init__(self, data: bytes, record: Record) -> None:
+        self._data, self._record = data, record
+        self.name, self.kind = record.key or b"", record.kind
+
+    @classmethod
+    def of_dump(cls, payload: bytes) -> "Key":
+        """Return the value in the argument of a RESTORE, without its name."""
+        version = int.from_bytes(payload[-10:-8], "little")
+        header = b"VALKEY%03d" % version if version >= _FIRST_OF_VALKEY else b"REDIS%04d" % version
+        return cls.of_file(header + payload[:1] + b"\x01k" + payload[1:-10])
+
+    @classmethod
+    def of_file(cls, data: bytes) -> "Key":
+        """Return the key that `as_file` has encoded."""
+        return cls(data, records.read(data, records.HEADER_BYTES))
+
+    def as_file(self) -> bytes:
+        """Return an RDB of this key alone, which must not use a hash template."""
+        record = self._record
+        return self._data[: records.HEADER_BYTES] + self._data[record.start : record.end]
+
+    def expiry_ms(self) -> int | None:
+        """Return the expiry in Unix milliseconds; None if the key does not expire."""
+        start = self._record.start  # a server writes the expiry before all else
+        if self._data[start] != _EXPIRY_MS:
+            return None
+        return int.from_bytes(self._data[start + 1 : start + 9], "little")
+
+    def string(self) -> bytes:
+        """Return the value of a string."""
+        return records.string(self._data, self._record.value)[0]
+
+    def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
+        """Return the fields of a hash: at least the wanted ones, or all."""
+        data, record = self._data, self._record
+        if wanted is None or record.kind != records.HASH:
+            elements = values.elements(data, record)
+            return dict(zip(elements, elements, strict=True))
+        fields = {}  # the data of a job is large, and need not be decompressed
+        for name_at, value_at in zip(record.strings[::2], record.strings[1::2], strict=True):
+            if (name := records.string(data, name_at)[0]) in wanted:
+                fields[name] = records.string(data, value_at)[0]
+        return fields
+
+    def elements(self) -> Iterator[bytes]:
+        """Yield the entries of a list."""
+        return values.elements(self._data, self._record)
+
+    def scores(self) -> Iterator[tuple[bytes, float]]:
+        """Yield the members of a sorted set with their scores."""
+        for at in self._record.strings:
+            text, end = records.string(self._data, at)
+            if self.kind == layouts.SORTED_SET:
+                yield text, struct.unpack_from("<d", self._data, end)[0]
+            else:
+                words = (
+                    packed.ziplist(text)
+                    if self.kind == _ZIPPED_SORTED_SET
+                    else packed.listpack(text)
+                )
+                yield from zip(words[::2], map(float, words[1::2]), strict=True)
+
+    def stream_state(self) -> tuple[EventId, bool]:
+        """Return the last id of a stream, and whether it is known to have all its entries."""
+        data, version = self._data, layouts.STREAMS[self.kind]
+        at = layouts.skip_counted(data, self._record.value, [], each=2)
+        numbers = []
+        for _number in range(3 if version == 1 else 8):
+            number, at = records.length(data, at)
+            numbers.append(number)
+        length, last, ever_added = numbers[0], tuple(numbers[1:3]), numbers[7:]
+        return last, ever_added == [length]
+
+    def entries(self, since: EventId) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
+        """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
+        data, strings = self._data, self._record.strings
+        count, _end = records.length(data, self._record.value)
+        names = [records.string(data, at)[0] for at in strings[: 2 * count : 2]]
+        firsts = [
+            (int.from_bytes(name[:8], "big"), int.from_bytes(name[8:], "big")) for name in names
+        ]
+        start = max(0, sum(first <= since for first in firsts) - 1)
+        for node in range(start, count):
+            listpack = packed.listpack(records.string(data, strings[2 * node + 1])[0])
+            yield from _node_entries(firsts[node], listpack)
+
+
+def _node_entries(
+    first: EventId, listpack: list[bytes]
+) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
+    """Yield the entries of a node, as `streamAppendItem` in t_stream.c lays them out."""
+    words = iter(listpack[3:])
+    usual = list(islice(words, int(listpack[2]) + 1))[:-1]
+    for flags in map(int, words):
+        ms, sequence = map(int, islice(words, 2))
+        if flags & _SAME_FIELDS:
+            fields = dict(zip(usual, islice(words, len(usual)), strict=True))
+        else:
+            (count,) = islice(words, 1)
+            pairs = islice(words, 2 * int(count))
+            fields = dict(zip(pairs, pairs, strict=True))
+        next(words, None)  # the entry's length, for walking backwards
+        if not flags & _DELETED:
+            yield (first[0] + ms, first[1] + sequence), fields
+
+
+def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
+    """Yield the keys of an RDB with their databases, and read it to its end.
+
+    Raises:
+        RecordError: It is damaged or of a newer format, or a key is larger than `LARGEST_KEY`.
+    """
+    source = iter(chunks)
+    data = _take(source, records.HEADER_BYTES)
+    head = data[: records.HEADER_BYTES]  # with the hash templates, which every window needs
+    reader, at, db = Reader(data), len(head), 0
+    while True:
+        try:
+            record = reader.read(at)
+        except RecordError as error:  # most likely, the window ends within it
+            if isinstance(error, UnknownTypeError):
+                raise
+            if len(data) - at > LARGEST_KEY:
+                raise RecordError(at, "a key is too large to be read") from None
+            if not (more := _take(source, min(len(data) - at, LARGEST_KEY // 4))):
+                raise
+            data = b"".join((head, memoryview(data)[at:], more))
+            reader, at = Reader(data), len(head)
+            continue
+        at = record.end
+        if record.key is not None:
+            yield db, Key(data, record)
+        elif record.kind == records.SELECTDB:
+            db = record.numbers[0]
+        elif record.fields:
+            head += data[record.start : record.end]
+        elif record.kind == records.EOF:
+            break
+    deque(source, maxlen=0)  # which checks its hash at the end
+
+
+def _take(source: Iterator[bytes], size: int) -> bytes:
+    """Return the next chunks, more than `size` bytes unless the source ends."""
+    taken = []
+    while size >= 0 and (chunk := next(source, None)) is not None:
+        taken.append(chunk)
+        size -= len(chunk)
+    return b"".join(taken)

@@ -1,0 +1,193 @@
+"""Tracks the job ids in queues' lists and sorted sets, to count the jobs that a DEL took."""
+
+from bisect import bisect, bisect_left, insort
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from operator import itemgetter
+
+from sturdis.data.archive.stream.loss.snapshot_keys import Key
+from sturdis.data.archive.stream.parsing import DELETES, Write, keys_of
+from sturdis.model.bullmq.keys import STATES, is_marker
+
+MOST_IDS = 300_000
+"""Ids that are held in memory. Beyond that, the size of the largest key becomes unknown."""
+
+_ENDINGS = tuple(f":{state.part}".encode() for state in STATES)
+_LISTS, _SORTED_SETS = (1, 10, 14, 18), (5, 12, 17)
+"""The RDB type numbers of lists and of sorted sets."""
+
+_HARMLESS = (b"PERSIST", b"PEXPIREAT")
+_ZADD_FLAGS = (b"CH", b"GT", b"INCR", b"LT", b"NX", b"XX")
+
+
+class _SortedSet:
+    """The members of a sorted set; BullMQ also removes them by rank and by score."""
+
+    def __init__(self, scores: Iterable[tuple[bytes, float]] = ()) -> None:
+        self._scores = dict(scores)
+        self._ranked = sorted((score, job) for job, score in self._scores.items())
+
+    def __len__(self) -> int:
+        return len(self._scores)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._scores)
+
+    def change(self, name: bytes, values: Sequence[bytes]) -> bool:
+        """Apply a command, and return whether its result is known."""
+        ranked = self._ranked
+        match name:
+            case b"ZADD" if values[0].upper() not in _ZADD_FLAGS:
+                for score, job in zip(map(float, values[::2]), values[1::2], strict=True):
+                    self._remove((job,))
+                    self._scores[job] = score
+                    insort(ranked, (score, job))
+                return True
+            case b"ZREM":
+                self._remove(values)
+                return True
+            case b"ZPOPMIN":
+                gone = ranked[: int(values[0]) if values else 1]
+            case b"ZREMRANGEBYRANK":
+                gone = ranked[int(values[0]) : int(values[1]) + 1 or None]
+            case b"ZREMRANGEBYSCORE" if b"(" not in b"".join(values):
+                low, high = map(float, values)
+                gone = ranked[
+                    bisect_left(ranked, low, key=_score) : bisect(ranked, high, key=_score)
+                ]
+            case _:
+                return False
+        self._remove([job for _score_of_job, job in gone])
+        return True
+
+    def _remove(self, ids: Iterable[bytes]) -> None:
+        for job in ids:
+            if (score := self._scores.pop(job, None)) is not None:
+                del self._ranked[bisect_left(self._ranked, (score, job))]
+
+
+_score = itemgetter(0)
+
+_Name = tuple[int, bytes]
+_Ids = deque[bytes] | _SortedSet
+
+
+class StateKeys:
+    """Models the keys named like job states. An unsupported command makes a key unknown."""
+
+    def __init__(self) -> None:
+        self._keys: dict[_Name, _Ids | None] = {}
+        self._added = 0
+
+    def jobs(self, db: int, key: bytes) -> int | None:
+        """Return the number of jobs in a key; None if unknown."""
+        ids = self._keys.get((db, key), ())
+        return None if ids is None else sum(not is_marker(job) for job in ids)
+
+    def load(self, db: int, name: bytes, key: Key) -> None:
+        """Add a key of a snapshot."""
+        if name.endswith(_ENDINGS) and key.kind in (*_LISTS, *_SORTED_SETS):
+            ids: _Ids
+            if key.kind in _LISTS:
+                ids = deque(islice(key.elements(), MOST_IDS + 1))
+            else:
+                ids = _SortedSet(islice(key.scores(), MOST_IDS + 1))
+            self._keys[db, name] = ids
+            self._grow(len(ids))
+
+    def apply(self, write: Write) -> None:
+        """Apply a replicated command."""
+        db, name, words = write
+        if name in (b"FLUSHALL", b"FLUSHDB"):
+            surviving = (
+                location for location in self._keys if name == b"FLUSHDB" and location[0] != db
+            )
+            self._keys = {location: self._keys[location] for location in surviving}
+        elif name == b"SWAPDB":
+            swapped = {int(words[1]): int(words[2]), int(words[2]): int(words[1])}
+            self._keys = {
+                (swapped.get(key_db, key_db), key): ids for (key_db, key), ids in self._keys.items()
+            }
+        elif keys := [(db, key) for key in keys_of(name, words) if key.endswith(_ENDINGS)]:
+            if not self._change(db, name, words):
+                self._keys.update(dict.fromkeys(keys))
+            self._grow(len(words))
+
+    def _change(self, db: int, name: bytes, words: Sequence[bytes]) -> bool:
+        """Apply a command, and return whether its result is known."""
+        if name in DELETES:
+            for key in words[1:]:
+                self._keys.pop((db, key), None)
+        elif name == b"RESTORE":
+            self.load(db, words[1], Key.of_dump(words[3]))
+        elif name in (b"RENAME", b"RENAMENX"):
+            moved = self._keys.pop((db, words[1]), None)
+            if words[2].endswith(_ENDINGS):
+                self._keys[db, words[2]] = moved
+        elif name in (b"LMOVE", b"RPOPLPUSH"):
+            self._move(db, words)
+        elif name not in _HARMLESS:
+            if (db, words[1]) not in self._keys:
+                self._keys[db, words[1]] = _SortedSet() if name.startswith(b"Z") else deque()
+            if isinstance(ids := self._keys[db, words[1]], _SortedSet):
+                return ids.change(name, words[2:])
+            return ids is not None and _change_list(ids, name, words[2:])
+        return True
+
+    def _move(self, db: int, words: Sequence[bytes]) -> None:
+        source, ends = self._keys.get((db, words[1])), [word.upper() for word in words[3:]]
+        job = b"?"  # one job enters the other list, even if it is not known which
+        if isinstance(source, deque) and source:
+            job = source.popleft() if ends[:1] == [b"LEFT"] else source.pop()
+        if words[2].endswith(_ENDINGS):
+            push = b"RPUSH" if ends[1:] == [b"RIGHT"] else b"LPUSH"
+            self._change(db, push, (push, words[2], job))
+
+    def _grow(self, ids: int) -> None:
+        self._added += ids
+        if self._added >= MOST_IDS // 10:
+            self._added = 0
+            sizes = {name: len(members) for name, members in self._keys.items() if members}
+            while sum(sizes.values()) > MOST_IDS:
+                largest = max(sizes, key=sizes.__getitem__)
+                self._keys[largest] = None
+                del sizes[largest]
+
+
+def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> bool:
+    match name:
+        case b"LPUSH" | b"LPUSHX":
+            ids.extendleft(values)
+        case b"RPUSH" | b"RPUSHX":
+            ids.extend(values)
+        case b"LPOP" | b"RPOP":
+            for _pop in range(min(len(ids), int(values[0]) if values else 1)):
+                ids.popleft() if name == b"LPOP" else ids.pop()
+        case b"LREM":
+            return _remove(ids, int(values[0]), values[1])
+        case b"LTRIM":
+            trimmed = [*ids][int(values[0]) : int(values[1]) + 1 or None]
+            ids.clear()
+            ids.extend(trimmed)
+        case b"LSET" if -len(ids) <= int(values[0]) < len(ids):
+            ids[int(values[0])] = values[1]
+        case b"LINSERT" if values[1] in ids:
+            ids.insert(ids.index(values[1]) + (values[0].upper() == b"AFTER"), values[2])
+        case _:
+            return False
+    return True
+
+
+def _remove(ids: deque[bytes], most: int, job: bytes) -> bool:
+    """Apply LREM, and return whether it removed anything, as a replicated LREM must have."""
+    before = len(ids)
+    if most < 0:
+        ids.reverse()
+    with suppress(ValueError):
+        for _removal in range(abs(most) or before):
+            ids.remove(job)
+    if most < 0:
+        ids.reverse()
+    return len(ids) < before

@@ -1,0 +1,171 @@
+"""Parses the commands of a stored segment."""
+
+import re
+from collections.abc import Iterator, Sequence
+
+import hiredis
+from msgspec import Struct
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import Segment
+from sturdis.model.aof import resp
+from sturdis.model.bullmq.layout import JOB_PARTS
+
+NOISE = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
+"""Commands that change no data. They are stored only together with one that does."""
+
+DELETES = frozenset((b"DEL", b"UNLINK"))
+
+_MOVES = frozenset((b"LMOVE", b"RENAME", b"RENAMENX", b"RPOPLPUSH"))
+_FRAMING = NOISE | {b"MULTI", b"EXEC"}
+_JOB_PARTS = b"|".join(name.encode() for name in (*JOB_PARTS, "lock"))
+
+_MEMBERS = {
+    **dict.fromkeys((b"LPUSH", b"RPUSH", b"SADD", b"SREM", b"ZREM"), slice(2, None)),
+    b"LINSERT": slice(4, None),
+    b"LREM": slice(3, None),
+    b"ZADD": slice(-1, 2, -2),
+}
+"""The arguments of a command that are members of its collection."""
+
+_FEED_BYTES = 1 << 13
+"""hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
+
+_FLUSH = re.compile(rb"\r\nFLUSH(?:ALL|DB)\r\n", re.IGNORECASE)
+
+
+class StreamError(Exception):
+    """The stream has invalid RESP at an offset."""
+
+    def __init__(self, offset: int) -> None:
+        super().__init__(f"byte {offset} of the stream is not of a command")
+
+
+class StreamCommand(Struct, frozen=True):
+    """A command of a segment."""
+
+    start: int
+    """The byte offset in the segment of this command, or of the MULTI before it."""
+    db: int
+    words: tuple[bytes, ...]
+
+    @property
+    def name(self) -> bytes:
+        """Its name, in capitals."""
+        return self.words[0].upper()
+
+    def is_of_queue(self, queue: bytes) -> bool:
+        """Return whether it writes a key of a queue, given as `name` or `prefix:name`."""
+        return any(b":%b:" % queue in b":" + key for key in keys_of(self.name, self.words))
+
+    def names_job(self, job: bytes, queue: bytes = b"") -> bool:
+        """Return whether a key, a member or an event refers to a job; values never match."""
+        owner = rb"(.*:)?%b" % re.escape(queue) if queue else rb".*:.*"
+        job_key = re.compile(rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_PARTS), re.DOTALL)
+        name, words = self.name, self.words
+        if any(map(job_key.fullmatch, keys_of(name, words))):
+            return True
+        if name == b"XADD":
+            return (b"jobId", job) in zip(words[-2::-2], words[::-2], strict=False)
+        if name not in _MEMBERS or words[1].endswith((b":logs", b":data", b":marker")):
+            return False
+        return any(word == job or job_key.fullmatch(word) for word in members_of(name, words))
+
+
+def keys_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the keys of a command that Bull or BullMQ may write."""
+    return words[1:] if name in DELETES else words[1:3] if name in _MOVES else words[1:2]
+
+
+def members_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the members that a command adds to or removes from a list, set or sorted set."""
+    return words[_MEMBERS[name]] if name in _MEMBERS else ()
+
+
+Write = tuple[int, bytes, Sequence[bytes]]
+"""A command's database, its name in capitals, and all its words."""
+
+
+class Unit(Struct, frozen=True, gc=False):
+    """The writes of one transaction or script, or a single write."""
+
+    history: str
+    """The replication ID."""
+    offset: int
+    """The replication offset just before it."""
+    time_ms: int
+    """When its segment ended: at most the archiver's `--every` after the write."""
+    writes: Sequence[Write]
+
+    @property
+    def position(self) -> str:
+        """The point just before it, as `restore --to` takes it."""
+        return layout.position(self.history, self.offset)
+
+
+def units(segment: Segment) -> Iterator[Unit]:
+    """Yield the units of a segment that change data; several times as fast as `commands`."""
+    head, body, reader = segment.head, segment.body, hiredis.Reader()
+    offset = start = head.start - segment.prefix
+    db, in_transaction = 0, False
+    writes: list[Write] = []
+    for at in range(0, len(body), _FEED_BYTES):
+        reader.feed(body[at : at + _FEED_BYTES])
+        while words := reader.gets():
+            offset += len(hiredis.pack_command(tuple(words)))
+            name = words[0].upper()
+            if name not in _FRAMING:
+                writes.append((db, name, words))
+            elif name == b"SELECT":
+                db = int(words[1])
+            elif name not in NOISE:
+                in_transaction = name == b"MULTI"
+            if not in_transaction:
+                if writes:
+                    yield Unit(head.history, start, head.time_ms, writes)
+                    writes = []
+                start = offset
+
+
+def commands(body: bytes) -> Iterator[StreamCommand]:
+    """Yield the commands of whole units, which begin with a SELECT.
+
+    Raises:
+        StreamError: The bytes are not valid RESP.
+    """
+    at, db, unit = 0, 0, 0
+    in_transaction = False
+    while at < len(body):
+        begin, words = at, []
+        count = resp.COUNT.match(body, at)
+        if count is None:
+            raise StreamError(at)
+        at = count.end()
+        for _word in range(int(count[1])):
+            length = resp.LENGTH.match(body, at)
+            if length is None:
+                raise StreamError(at)
+            at = length.end() + int(length[1]) + 2
+            words.append(body[length.end() : at - 2])
+        name = words[0].upper()
+        if not in_transaction:
+            unit = begin
+        in_transaction = name == b"MULTI" or (in_transaction and name != b"EXEC")
+        if name == b"SELECT":
+            db = int(words[1])
+        yield StreamCommand(unit, db, tuple(words))
+
+
+def has_flush(body: bytes) -> bool:
+    """Return whether a segment may have a flush; a hundred times as fast as parsing it."""
+    return _FLUSH.search(body) is not None
+
+
+def last_flush(body: bytes) -> int | None:
+    """Return the offset of the last flush or its transaction; None if there is no flush."""
+    if not has_flush(body):
+        return None
+    flushes = [
+        command.start for command in commands(body) if command.name in (b"FLUSHALL", b"FLUSHDB")
+    ]
+    return flushes[-1] if flushes else None

@@ -1,0 +1,319 @@
+"""A replication link to a server: PSYNC, its snapshot, and then its stream of writes."""
+
+import re
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
+from threading import Event
+
+from msgspec import Struct
+
+from sturdis.access.redis import backlog, client, link_errors
+from sturdis.access.redis.client import Link
+from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.model import replies, servers
+from sturdis.model.address import Address
+from sturdis.text.invocation import sturdis
+
+CHUNK = 1 << 18
+MARK = 40
+"""Length of the mark that ends a diskless snapshot."""
+
+LOOK_SECONDS = 0.2
+"""Poll interval for the stop event."""
+
+OVERFLOW = (
+    "before its snapshot was complete: either it stopped, or more was written meanwhile than its "
+    "client-output-buffer-limit for replicas allows"
+)
+"""Why a server closes the connection in the middle of a snapshot; it gives no reason."""
+
+SYNC_SECONDS = 60.0
+"""Longest silence on the link, as a replica's default `repl-timeout`."""
+
+QUIET_SECONDS = 15.0
+"""Silence after which a second connection checks the link: masters send PING every 10 s."""
+
+RDB_HEAD = 1024
+"""Bytes at the start of a snapshot that hold its auxiliary fields."""
+
+USE_EXPORTS = (
+    f"{sturdis()} archive run --exports TARGET STORE    stores periodic exports of the queues"
+)
+"""Advice for a server that cannot be archived through replication."""
+
+_STREAM_DB = re.compile(rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL)
+
+
+class Continued(Struct, frozen=True):
+    """The server accepted a partial resync."""
+
+    history: str
+
+
+class FullResync(Struct, frozen=True):
+    """The server sends a snapshot first."""
+
+    history: str
+    offset: int
+
+
+Anew = FullResync
+"""The name of `FullResync` in earlier releases."""
+
+
+def count_keys(info: Mapping[str, str]) -> int:
+    """Return the keys of all databases in INFO."""
+    return replies.key_count(info) or 0
+
+
+def stream_db(rdb_head: bytes) -> int:
+    """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
+    match = _STREAM_DB.search(rdb_head)
+    return (
+        max(0, int.from_bytes(b"".join(match.groups(b"")), "little", signed=True)) if match else 0
+    )
+
+
+def lost_master(info: Mapping[str, str]) -> str:
+    """Return why a replica does not get its master's writes; empty if it does, or is a master."""
+    if info.get("role") != "slave":
+        return ""
+    master = f"{info.get('master_host')}:{info.get('master_port')}"
+    if info.get("master_link_status") != "up":
+        return f"the server is a replica, and its link to the master {master} is down"
+    silent = replies.number(info, "master_last_io_seconds_ago")
+    if silent > QUIET_SECONDS:
+        return f"the server is a replica, and its master {master} has been silent for {silent} s"
+    return ""
+
+
+class Primary(AbstractContextManager["Primary"]):
+    """A connection on which the server treats us as its replica.
+
+    Raises:
+        TargetError: It cannot be reached.
+        AccessError: It refuses the login.
+    """
+
+    def __init__(self, address: Address, stop: Event) -> None:
+        self._stop = stop
+        self._address = address
+        self._link = Link(address)
+        info = client.info(self._link)  # Redis 6.2 takes one section at most
+        self.info = info if isinstance(info, dict) else {}
+        self._socket = self._link.detach()
+        self._unread = b""
+        """Bytes that were received after a line or a snapshot."""
+        self.stream_db = 0
+        """The selected database at the end of the snapshot, once that was read."""
+
+    def __exit__(self, *_error: object) -> None:
+        self._link.close()
+
+    @property
+    def server(self) -> str:
+        """Product and version, such as `valkey 9.1.2`; empty if INFO is refused."""
+        return " ".join(servers.told(self.info)) if self.info else ""
+
+    @property
+    def histories(self) -> tuple[str, ...]:
+        """The replication ID, and the previous one if the server was promoted."""
+        ids = (self.info.get(name, "") for name in ("master_replid", "master_replid2"))
+        return tuple(history for history in ids if history.strip("0"))
+
+    @property
+    def keys(self) -> int:
+        """The key count when the connection was made."""
+        return count_keys(self.info)
+
+    def require_backlog_room(self) -> None:
+        """Refuse to attach if the replication backlog would push the server over its maxmemory.
+
+        Raises:
+            ArchiveError: `archive.no_room`.
+        """
+        if shortfall := backlog.shortfall(self.info):
+            raise ArchiveError(
+                "archive.no_room",
+                f"{self._address} has too little free memory for a replication backup",
+                why=shortfall.why,
+                do=shortfall.fix,
+            )
+
+    def follow(self, history: str, offset: int) -> Continued | FullResync:
+        """Send PSYNC for everything after `offset` of a replication ID; `?`, -1: full resync.
+
+        Raises:
+            ArchiveError: `archive.refused`.
+            TargetError: `target.lost`, or `target.refused`: it is not ready.
+        """
+        if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
+            headline, why = (
+                f"{self._address} is a Dragonfly",
+                "it has no PSYNC, so it cannot be followed",
+            )
+            raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS)
+        if self.info.get("cluster_enabled") == "1":
+            raise ArchiveError(
+                "archive.refused",
+                f"{self._address} is a node of a Redis Cluster",
+                why="its replication stream holds only a part of the keys",
+                do=USE_EXPORTS,
+            )
+        self._ask(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
+        product, version = servers.told(self.info)
+        if product == "valkey" and replies.fields_expire(self.info):
+            # Valkey aborts a snapshot with expiring fields unless the replica states its version.
+            self._ask(b"REPLCONF", b"version", version.encode())
+        wanted = offset if offset < 0 else offset + 1
+        reply = self._ask(b"PSYNC", history.encode(), b"%d" % wanted)
+        match reply.split():
+            case [b"+FULLRESYNC", new_history, start]:
+                return FullResync(new_history.decode(), int(start))
+            case [b"+CONTINUE", *new_history]:
+                return Continued(new_history[0].decode() if new_history else history)
+        if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
+            raise TargetError(
+                "target.refused",
+                f"{self._address} cannot be followed yet",
+                why=lost_master(self.info) or reply[1:].decode(errors="replace"),
+                do="wait until it has its data",
+            )
+        raise self._refused(reply)
+
+    def _refused(self, reply: bytes) -> ArchiveError:
+        return ArchiveError(
+            "archive.refused",
+            f"{self._address} does not allow a replica",
+            why=reply[1:].decode(errors="replace"),
+            do="name a user who may PSYNC, REPLCONF, PING and INFO; for a managed server: "
+            + USE_EXPORTS,
+        )
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Yield the snapshot that the server announced.
+
+        Raises:
+            TargetError: `target.lost`.
+        """
+        head = b""
+        try:
+            for chunk in self._snapshot():
+                if len(head) < RDB_HEAD:
+                    head += chunk[: RDB_HEAD - len(head)]
+                    self.stream_db = stream_db(head)
+                yield chunk
+        except TargetError as error:
+            if self._stop.is_set():
+                raise
+            raise self._lost(f"{error.why}, {OVERFLOW}") from error
+
+    def _snapshot(self) -> Iterator[bytes]:
+        head = self._read_line()
+        if head.startswith(b"$EOF:"):
+            yield from self._read_until(head[5:])
+            return
+        if not head.startswith(b"$"):
+            raise self._lost(head.decode(errors="replace"))
+        remaining = int(head[1:])
+        while remaining:
+            chunk = self._receive_more()
+            self._unread = chunk[remaining:]
+            yield chunk[:remaining]
+            remaining -= len(chunk[:remaining])
+
+    def _read_until(self, mark: bytes) -> Iterator[bytes]:
+        buffer = b""
+        while (at := buffer.find(mark)) < 0:
+            yield buffer[:-MARK]
+            buffer = buffer[-MARK:] + self._receive_more()
+        yield buffer[:at]
+        self._unread = buffer[at + MARK :]
+
+    def receive(self, seconds: float) -> bytes:
+        """Return the bytes that arrive within `seconds`, if any.
+
+        Raises:
+            TargetError: `target.lost`.
+        """
+        if self._unread:
+            unread, self._unread = self._unread, b""
+            return unread
+        self._socket.settimeout(seconds)
+        try:
+            received = self._socket.recv(CHUNK)
+        except TimeoutError:
+            return b""
+        except OSError as error:
+            raise self._lost(error.strerror or str(error)) from error
+        if not received:
+            raise self._lost("the server closed it")
+        return received
+
+    def require_alive(self, received: int, silence: float) -> None:
+        """Find out on a second connection whether a silent link is dead, or the server only idle.
+
+        Args:
+            received: The offset up to which the stream has arrived.
+            silence: Seconds since its last byte.
+
+        Raises:
+            TargetError: `target.lost`.
+        """
+        try:
+            with Link(self._address) as link:
+                info = client.info(link, "replication")
+        except SturdisError as error:
+            why = f"and a new connection fails too: {error.why}"
+        else:
+            if not isinstance(info, Mapping):
+                why = "and INFO is refused" if silence >= SYNC_SECONDS else ""
+            elif cause := lost_master(info):
+                why = f"because {cause}"
+            else:
+                is_ahead = replies.number(info, "master_repl_offset") != received
+                why = "although the server has sent more" if is_ahead else ""
+        if why:
+            self._unread = self.receive(1.0)  # a PING may have been sent just now
+            if not self._unread:
+                raise self._lost(f"the replication link was silent for {silence:.0f} s, {why}")
+
+    def acknowledge(self, offset: int) -> None:
+        """Send REPLCONF ACK for an offset.
+
+        Raises:
+            TargetError: `target.lost`.
+        """
+        self._send(b"REPLCONF", b"ACK", b"%d" % offset)
+
+    def _ask(self, *words: bytes) -> bytes:
+        self._send(*words)
+        return self._read_line()
+
+    def _send(self, *words: bytes) -> None:
+        try:
+            self._socket.sendall(client.packed(words))
+        except OSError as error:
+            raise self._lost(error.strerror or str(error)) from error
+
+    def _read_line(self) -> bytes:
+        """Return the next line, skipping the empty ones that keep the link alive."""
+        buffer = b""
+        while not (buffer := buffer.lstrip(b"\r\n")) or b"\n" not in buffer:
+            buffer += self._receive_more()
+        line, _newline, self._unread = buffer.partition(b"\n")
+        return line.rstrip(b"\r")
+
+    def _receive_more(self) -> bytes:
+        """Return the next bytes, or raise after `SYNC_SECONDS`."""
+        end = time.monotonic() + SYNC_SECONDS
+        while time.monotonic() < end:
+            if self._stop.is_set():
+                raise self._lost("it was asked to stop")
+            if received := self.receive(LOOK_SECONDS):
+                return received
+        raise self._lost(f"the server was silent for {SYNC_SECONDS:.0f} s")
+
+    def _lost(self, why: str) -> TargetError:
+        return link_errors.connection_lost(self._address, why)

@@ -1,0 +1,58 @@
+"""Decides which objects no restore point within the retention needs."""
+
+from collections.abc import Sequence
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import BEGUN, RECORD, Chain, Place
+
+
+def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
+    """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
+    begun = [
+        chain for chain in chains if chain.snapshots and chain.snapshots[0].time_ms <= until_ms
+    ]
+    if not begun:
+        return None
+    first = begun[-1]  # earlier ones end before it begins
+    return first, [place for place in first.snapshots if place.time_ms <= until_ms][-1]
+
+
+needed = oldest_snapshot_to_keep
+"""The name of `oldest_snapshot_to_keep` in earlier releases."""
+
+
+def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
+    """Return the objects that no restore point from `until_ms` on needs, in the order of removal.
+
+    Records come first: a half-removed snapshot must not look restorable.
+
+    Args:
+        names: The names of all objects, sorted.
+        chains: Their chains, the oldest first.
+        until_ms: The earliest restore point that is kept, in ms since 1970.
+    """
+    if (oldest := oldest_snapshot_to_keep(chains, until_ms)) is None:
+        return ()
+    first, snapshot = oldest
+    proofs = [name for name in names if name.startswith(layout.PROOFS)]
+    end = f"{layout.PROOFS}{layout.compact(until_ms)}"
+    removed = [name for name in proofs[:-1] if name < end]
+    removed += _expired_index(names, first.name, snapshot.offset)
+    for name in names:
+        part = layout.parse(name)
+        chain, _slash, leaf = name.partition("/")
+        if leaf.partition("-")[0] in (layout.ACCEPTED, layout.DAMAGED) and chain < first.name:
+            removed.append(name)
+        if part is None or part.chain > first.name:
+            continue
+        is_before = part.kind != BEGUN and part.stored.behind <= snapshot.number
+        if part.chain < first.name or is_before:
+            removed.append(name)
+    return tuple(sorted(removed, key=lambda name: not name.endswith(RECORD)))
+
+
+def _expired_index(names: Sequence[str], chain: str, offset: int) -> list[str]:
+    """Return the objects of the accident index that end before an offset of a chain."""
+    parts = {name: start for name in names if (start := layout.parse_index(name))}
+    begun = [name for name, start in parts.items() if start <= (chain, offset)]
+    return begun[:-1] if begun and parts[begun[-1]][0] == chain else begun

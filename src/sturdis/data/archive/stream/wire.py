@@ -1,0 +1,135 @@
+"""Splits the replication stream into units: single commands, and MULTI to EXEC."""
+
+import re
+
+from sturdis.data.archive.stream.parsing import (
+    NOISE,
+    StreamCommand,
+    StreamError,
+    commands,
+    last_flush,
+)
+from sturdis.model.aof import resp
+
+NOISE_BYTES = 256 << 10
+"""A segment is cut after this many bytes, even if they are only PING, PUBLISH and the like."""
+
+__all__ = [
+    "NOISE",
+    "NOISE_BYTES",
+    "Pending",
+    "StreamCommand",
+    "StreamError",
+    "commands",
+    "last_flush",
+    "select",
+]
+
+
+class Pending:
+    """Buffer of replication bytes that are not uploaded yet.
+
+    Args:
+        start: The offset of its first byte.
+        db: The database that is selected there.
+    """
+
+    def __init__(self, start: int, db: int) -> None:
+        self.start = start
+        self.first_db = self.db = self._next_db = db
+        """The databases that are selected at `start`, and at the end of the last complete unit."""
+        self.has_data = False
+        """Whether a complete unit in it changes data."""
+        self.is_awaited = False
+        """Whether a client is in WAIT: the last command was REPLCONF GETACK."""
+        self._buffer = bytearray()
+        self._complete = 0
+        """Bytes up to the end of the last complete unit."""
+        self._at = 0
+        self._missing = 0
+        self._words: list[bytes] = []
+        """The first two words of the current command, truncated."""
+        self._in_transaction = self._transaction_has_data = False
+
+    def __len__(self) -> int:
+        return len(self._buffer)
+
+    @property
+    def end(self) -> int:
+        """End offset of the last complete command or transaction."""
+        return self.start + self._complete
+
+    def feed(self, chunk: bytes) -> None:
+        """Append bytes of the stream.
+
+        Raises:
+            StreamError: They are not commands.
+        """
+        self._buffer += chunk
+        while self._skip_command():
+            self._end_command()
+
+    def take(self) -> bytes:
+        """Remove and return the complete units from the buffer."""
+        taken = bytes(memoryview(self._buffer)[: self._complete])
+        del self._buffer[: self._complete]
+        self.start += self._complete
+        self.first_db = self.db
+        self._at -= self._complete
+        self._complete = 0
+        self.has_data = self.is_awaited = False
+        return taken
+
+    def _skip_command(self) -> bool:
+        """Skip the rest of the current command; return whether it is complete."""
+        buffer, at = self._buffer, self._at
+        if not self._missing:
+            count = resp.COUNT.match(buffer, at)
+            if count is None:
+                self._require_prefix(resp.COUNT, at)
+                return False
+            self._missing, self._words, at = int(count[1]), [], count.end()
+        missing, length_at, size = self._missing, resp.LENGTH.match, len(buffer)
+        while missing:
+            length = length_at(buffer, at)
+            if length is None:
+                self._require_prefix(resp.LENGTH, at)
+                break
+            begin = length.end()
+            end = begin + int(length[1])
+            if end + 2 > size:
+                break
+            if len(self._words) < 2:  # noqa: PLR2004  the name, and the database of a SELECT
+                self._words.append(bytes(buffer[begin : min(end, begin + 20)]))
+            at = end + 2
+            missing -= 1
+        self._at, self._missing = at, missing
+        return not missing
+
+    def _require_prefix(self, kind: re.Pattern[bytes], at: int) -> None:
+        match = resp.BEGINNINGS[kind].match(self._buffer, at)
+        if match is None or match.end() != len(self._buffer):
+            raise StreamError(self.start + at)
+
+    def _end_command(self) -> None:
+        name = self._words[0].upper()
+        if name == b"SELECT":
+            self._next_db = int(self._words[1])
+        elif name == b"MULTI":
+            self._in_transaction = True
+        elif name == b"EXEC":
+            self._in_transaction = False
+            name = b"" if self._transaction_has_data else b"PING"
+            self._transaction_has_data = False
+        elif self._in_transaction:
+            self._transaction_has_data |= name not in NOISE
+        if not self._in_transaction:
+            self._complete, self.db = self._at, self._next_db
+            self.has_data |= name not in NOISE
+            self.is_awaited = name == b"REPLCONF"
+
+
+def select(db: int) -> bytes:
+    """Return the command that selects a database."""
+    number = b"%d" % db
+    return b"*2\r\n$6\r\nSELECT\r\n$%d\r\n%b\r\n" % (len(number), number)

@@ -1,0 +1,315 @@
+"""Follows a server as a replica, stores its stream, and acknowledges only what is restorable.
+
+The stream is stored in segments. A chain is a full resync with the segments after it, and its end
+marker is an empty segment that keeps other archivers from extending it.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+
+from sturdis.access.local import allocator
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.notices import Failed, Interrupted, Notice, Position, Recovered, Unguarded
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import ExistsError, Store, is_guarded
+from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.primary import QUIET_SECONDS
+from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer.indexer import Indexer
+from sturdis.data.archive.stream.writer.integrity import ChainWatch
+from sturdis.data.archive.stream.writer.loss_watch import LossWatch
+from sturdis.data.archive.stream.writer.merging import Merging
+from sturdis.data.archive.stream.writer.session import RETRY_SECONDS, Session
+from sturdis.data.archive.stream.writer.stamps import Stamps
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.model import liveness
+from sturdis.model.address import Address
+
+EVERY = 1.0
+"""Seconds between two segments while there are writes."""
+
+WATCH_SECONDS = 10.0
+"""Seconds between two checks that the chain is complete; one LIST each costs 1.3 $ a month."""
+
+TOLD_FAILURE = 2
+"""Consecutive failures before one is reported. A connection usually returns at once."""
+
+YIELD_SECONDS = 60.0
+"""How long an archiver must have been failing before it lets another one take its store."""
+
+LASTING = (
+    "archive.foreign",
+    "archive.key",
+    "archive.not_ours",
+    "archive.refused",
+    "archive.other_writer",
+    "access.denied",
+)
+"""Codes of errors that a retry does not fix."""
+
+_NO_ROOM = ("archive.no_room",)
+"""Stands for a backlog that does not fit, among the things that are reported only once."""
+
+
+class Archiver:
+    """Keeps one archive up to date until it is stopped.
+
+    Args:
+        address: The server.
+        store: The destination; no other archiver writes there.
+        tell: Called with each notice, from the thread that runs the archiver.
+        every: Seconds between two segments while there are writes.
+        merging: Merges small segments; None uses the defaults.
+        owner: The server's identity, if no other may be archived there.
+        known: The chain that this server is known to have written last.
+        claimed: The last chain of a server that this one is said to have replaced.
+        max_loss: Seconds that the archive may lag. The archiver stops acknowledging in time for
+            the server to refuse writes. None means no limit.
+        watch: Seconds between two checks that the chain is complete.
+        find_server: Returns the server to follow, if a failover can change it.
+        recorded_as: The address to record instead of the server's, such as that of its group.
+        quiet: Seconds of silence after which the replication link is checked.
+        advice: Names the server and its login in advice; None uses the recorded address.
+        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        store: Store,
+        tell: Callable[[Notice], None],
+        *,
+        every: float = EVERY,
+        merging: Merging | None = None,
+        owner: str = "",
+        known: str = "",
+        claimed: str = "",
+        max_loss: float | None = None,
+        watch: float = WATCH_SECONDS,
+        find_server: Callable[[], Address] | None = None,
+        recorded_as: str = "",
+        quiet: float = QUIET_SECONDS,
+        advice: Advice | None = None,
+        expect: Sequence[str] = (),
+    ) -> None:
+        self.address, self.find_server = address, find_server
+        self.recorded_as, self._advice = recorded_as, advice
+        self.store = store
+        self.tell = tell
+        self.most_behind = math.inf if max_loss is None else liveness.most_behind(max_loss)
+        self.every = min(every, self.most_behind / 2)
+        self.owner = owner
+        self.merging = merging or Merging(store)
+        self.watch, self.quiet = watch, quiet
+        self.known, self.claimed = known, claimed
+        self.ended: Position | None = None
+        """The position after the end marker that this archiver gave the last chain."""
+        self.stored: Position | None = None
+        """The end of the archive while the server is followed; None while it is not."""
+        self.wants_snapshot = Event()
+        """Set it to start a new chain with a full resync."""
+        self.chain_watch: ChainWatch | None = None
+        self.losses = LossWatch(store)
+        self.indexer = Indexer(store, self.losses)
+        self.lease = Lease(store, self._is_able, tell, expect)
+        self.stamps = Stamps()
+        self.proof_seconds: float | None = None
+        """Seconds between the scheduled test restores; None if there are none."""
+        self.keep: float | None = None
+        """The retention that is applied after each proof, in seconds."""
+        self.is_unproven = False
+        """Whether the scheduled test restores cannot run, or are overdue."""
+        self._reported: set[tuple[str, ...]] = set()
+        self._failures = 0
+        self._failing_since: float | None = None
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the server is followed, and no problem with the store or its chain is known."""
+        watch = self.chain_watch
+        is_intact = watch is not None and watch.is_reachable and self.losses.is_well
+        is_following = self.stored is not None and self._failures < TOLD_FAILURE
+        return is_following and is_intact and not self.is_unproven
+
+    def promise(self, chain: str) -> None:
+        """Publish this archiver's chain, schedule and retention for `status` to check."""
+        self.lease.promise(chain, self.every, self.proof_seconds, self.keep)
+
+    def _is_able(self) -> bool:
+        since = self._failing_since
+        return since is None or time.monotonic() - since < YIELD_SECONDS
+
+    def run(self, stop: Event) -> None:
+        """Follow the server until `stop` is set, and then store what was received.
+
+        Once server and store were both reached, transient errors are retried.
+
+        Raises:
+            ArchiveError: `archive.foreign`; `archive.refused`; `archive.other_writer`.
+            SturdisError: The server or the store cannot be reached at the start.
+        """
+        allocator.return_large_buffers()
+        position = self._open_archive()
+        pause, is_first, is_outdated = RETRY_SECONDS[0], True, False
+        with (
+            self.lease.running(),
+            ThreadPoolExecutor(2, "archive") as uploads,
+            ThreadPoolExecutor(1, "merging") as background,
+            self.losses.running(),
+            self.indexer.running(),
+        ):
+            while not stop.is_set():
+                session = Session(self, position, uploads, background, stop)
+                try:
+                    if is_outdated:
+                        session.position, is_outdated = self._open_archive(), False
+                    if self.find_server is not None:
+                        self.address = self.find_server()
+                    session.run()
+                except SturdisError as error:
+                    if session.is_overtaken and self.lease.is_held:
+                        is_outdated = True  # the other archiver ends, and this one goes on after it
+                    elif (is_first and not session.has_begun) or error.code in LASTING:
+                        raise
+                    if error.code == "archive.damaged":
+                        session.position = position = None
+                        self._recreate_marker()
+                    pause = self._report_and_backoff(error, pause, is_urgent=session.went_silent)
+                finally:
+                    self.stored = None
+                is_first = is_first and not session.has_begun
+                if session.position != position:
+                    position, pause = session.position, RETRY_SECONDS[0]
+                if self.wants_snapshot.is_set():
+                    self.wants_snapshot.clear()
+                    position, pause = None, 0.0
+                stop.wait(pause)
+                pause = min(max(2 * pause, RETRY_SECONDS[0]), RETRY_SECONDS[1])
+
+    def _open_archive(self) -> Position | None:
+        """Create or open the archive, and return the position to resume from."""
+        chains = segments.begin_archive(self.store, self.owner)
+        encryption.announce(self.store, self.tell)
+        has_new_keys = encryption.needs_new_chain(self.store, chains)
+        position = succession.position_at_end(self.store, chains)
+        if position is not None and (known_damage := damage.recorded(self.store, chains[-1])):
+            self.report_delay(known_damage.what, known_damage.why)
+            position = None
+        if position is not None and not has_new_keys:
+            self.chain_watch = ChainWatch(
+                self.store, chains[-1], self.watch, self.losses.look, self.losses.keep_up
+            )
+        places = (chain.last.time_ms for chain in chains if chain.snapshots)
+        ends = (*places, *(chain.begun_ms for chain in chains), position.time_ms if position else 0)
+        self.stamps.last_ms = max(ends)
+        if not is_guarded(self.store):
+            self.tell(Unguarded(str(self.store)))
+        return None if has_new_keys else position
+
+    def keep_running(self, stop: Event) -> None:
+        """Like `run`, but also retry transient errors at the start.
+
+        Raises:
+            SturdisError: One of `LASTING`.
+        """
+        pause = RETRY_SECONDS[0]
+        while not stop.is_set():
+            try:
+                self.run(stop)
+            except SturdisError as error:
+                if error.code in LASTING:
+                    raise
+                pause = self._report_and_backoff(error, pause)
+            stop.wait(pause)
+            pause = min(2 * pause, RETRY_SECONDS[1])
+
+    def now_ms(self) -> int:
+        """Return the time in ms since 1970, strictly increasing even if the clock is set back."""
+        return self.stamps.next().time_ms
+
+    def _recreate_marker(self) -> None:
+        marker = segments.packed_marker(self.owner)
+        with suppress(ExistsError, ArchiveError):  # the next attempt reports what is wrong
+            self.store.create(layout.MARKER, marker)
+
+    def _report_and_backoff(
+        self, error: SturdisError, pause: float, *, is_urgent: bool = False
+    ) -> float:
+        """Report an error, and return the seconds until the next attempt.
+
+        An unreachable server is retried without backoff: its writes are not archived until we
+        reconnect.
+        """
+        if error.code == "archive.no_room":
+            self._report_no_room(error)
+            return pause
+        if is_urgent or error.code == "archive.damaged":
+            self._failures = max(self._failures, TOLD_FAILURE - 1)  # report at once
+        self.trouble(error.what, error.why)
+        return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
+
+    def _report_no_room(self, error: SturdisError) -> None:
+        """Report the fix once, even if the restart that preceded it was already reported."""
+        if _NO_ROOM not in self._reported:
+            self._reported.add(_NO_ROOM)
+            self._failures = TOLD_FAILURE - 1
+        self.trouble(error.what, f"{error.why}. To resume the backup, {error.do}")
+
+    def trouble(self, what: str, why: str) -> None:
+        """Count a failure, and report it if it is number `TOLD_FAILURE` in a row."""
+        self._failures += 1
+        self._failing_since = self._failing_since or time.monotonic()
+        if self._failures == TOLD_FAILURE:
+            self.tell(Interrupted(what, why))
+
+    def report_delay(self, what: str, why: str) -> None:
+        """Report at once that the archive lags, unless that is known already."""
+        if self._failures < TOLD_FAILURE:
+            self._failures = TOLD_FAILURE - 1
+            self.trouble(what, why)
+
+    def well(self, notice: Notice) -> None:
+        """Report progress, and the recovery if a failure was reported before."""
+        self.tell(notice)
+        if self._failures >= TOLD_FAILURE and self._failing_since is not None:
+            self.tell(Recovered(time.monotonic() - self._failing_since))
+        self._failures, self._failing_since = 0, None
+        self._reported.discard(_NO_ROOM)
+
+    def report_shrinkage(self, found: Shrinkage | None) -> None:
+        """Report each loss of jobs or keys once."""
+        if (
+            found
+            and (name := (found.held_chain, found.position, found.unknown)) not in self._reported
+        ):
+            self._reported.add(name)
+            server = self.recorded_as or str(self.address.without_login())
+            advice = self._advice or Advice(str(self.store), server)
+            self.tell(found.notice(advice.store, advice.target, advice.options))
+
+
+@contextmanager
+def beside(archiver: Archiver) -> Iterator[None]:
+    """Run `keep_running` in a thread during the block; a lasting error becomes a notice."""
+    stop = Event()
+
+    def run() -> None:
+        try:
+            archiver.keep_running(stop)
+        except SturdisError as error:
+            archiver.tell(Failed(error.what, error.why, error.do))
+
+    thread = Thread(target=run, name="archiver")
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()

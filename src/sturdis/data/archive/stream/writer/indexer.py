@@ -1,0 +1,225 @@
+"""Keeps the index of accidents of a running archiver up to date, in a thread of its own.
+
+An accident is a bulk deletion of jobs. The index is stored in parts, and holds traces: summaries of
+the writes that delete, pause or resume. See data/archive/stream/loss/accident_index.py.
+"""
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from threading import Event, Thread
+
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import accident_index
+from sturdis.data.archive.stream.loss.accident_index import ANY_PREFIX, Counter, Part
+from sturdis.data.archive.stream.loss.deletions import Detector, Trace
+from sturdis.data.archive.stream.loss.review import Quiet
+from sturdis.data.archive.stream.writer.integrity import SECONDS_FOR_AN_OBJECT
+from sturdis.data.archive.stream.writer.loss_watch import LossWatch
+from sturdis.errors import SturdisError
+
+SAVE_BYTES, SAVE_SEGMENTS = 1 << 20, 300
+"""The index is saved after this many bytes or segments. A search reads the rest itself."""
+
+LEAST_BYTES = 64 << 10
+"""Below this many unsaved bytes of stream, the index is not saved at a stop."""
+
+MOST_TRACES = 1000
+"""Traces after which a new part begins, so that the object that is replaced stays small."""
+
+MOST_PREFIXES = 100
+
+MOST_WAITING = 4 << 20
+"""Compressed bytes that wait for the thread. Segments beyond that are downloaded later."""
+
+POLL_SECONDS, RETRY_SECONDS, STOP_SECONDS = 0.5, 60.0, 3.0
+
+COUNTING_REST = 10
+"""The pause after counting jobs, as a multiple of the time that it took."""
+
+
+class _StoppedError(Exception):
+    """Ends a download or a replay early."""
+
+
+class Indexer:
+    """Indexes the segments of one archiver. The archive never depends on it.
+
+    It tells `losses` which segments need no review.
+    """
+
+    def __init__(self, store: Store, losses: LossWatch) -> None:
+        self._store, self._losses = store, losses
+        self._waiting: deque[tuple[str, bytes]] = deque()
+        self._overflow: deque[tuple[str, bytes]] = deque(maxlen=1)
+        """The newest segment that did not fit into the queue. It triggers a catch-up."""
+        self._stop = Event()
+        self._chain, self._part, self._detector = "", Part(start=0, end=0), Detector()
+        self._saved_end = self._unsaved_segments = 0
+        self._removing: set[tuple[int | None, bytes]] = set()
+        """The queues whose last trace is the removal of a single job."""
+        self._counted_to, self._count_at = 0, 0.0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Index during the block, and save the index at its end."""
+        self._stop.clear()
+        thread = Thread(target=self._run, name="index", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            self._stop.set()
+            thread.join(STOP_SECONDS)  # the store may be away
+
+    def add(self, chain: str, content: bytes) -> None:
+        """Hand over a segment that is stored; any thread may call this."""
+        if sum(len(queued) for _chain, queued in self._waiting.copy()) < MOST_WAITING:
+            self._overflow.clear()
+            self._waiting.append((chain, content))
+        else:
+            self._overflow.append((chain, content))
+
+    def _checkpoint(self) -> None:
+        if self._stop.is_set():
+            raise _StoppedError
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._stop.wait(POLL_SECONDS)
+            try:
+                with suppress(_StoppedError):
+                    while self._waiting:
+                        self._take(*self._waiting.popleft())
+                    self._take_overflow()
+                    self._count()
+                self._save_after(LEAST_BYTES if self._stop.is_set() else SAVE_BYTES)
+            except SturdisError:  # the archiver reports a store that fails
+                is_last = self._stop.wait(RETRY_SECONDS)
+
+    def _take_overflow(self) -> None:
+        try:
+            newest = self._overflow.pop()
+        except IndexError:
+            return
+        self._take(*newest)
+
+    def _take(self, chain: str, content: bytes) -> None:
+        for _line, head, body in layout.split_stream(chain, segments.decompress(chain, (content,))):
+            if chain != self._chain:
+                self._save_after(LEAST_BYTES)
+                self._open(chain, head.start if head.number == 1 else 0)
+            if self._part.end < head.start:
+                self._catch_up()
+            self._index(Segment(head, body, ""))
+
+    def _open(self, chain: str, start: int) -> None:
+        """Continue the last stored part of a chain's index, or begin a new one at an offset."""
+        names = accident_index.names(self._store).get(chain, ())
+        last = next(
+            filter(None, (accident_index.load(self._store, name) for name in names[::-1])), None
+        )
+        self._chain, self._part = chain, last or Part(start=start, end=start)
+        self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
+        self._detector = Detector()
+        self._detector.learn(base for base, _since in self._part.bases)
+
+    def _listed(self) -> Chain:
+        chains = layout.chains(self._store.objects(f"{self._chain}/"))
+        return chains[0] if chains else Chain(self._chain, (), ())
+
+    def _catch_up(self) -> None:
+        """Index what was stored before this process began, or while the thread was busy."""
+        unread = accident_index.between(self._listed(), self._part.end)
+        for stored in unread.segments:  # one at a time: reading ahead would take memory
+            for segment in segments.read_intact(self._store, replace(unread, segments=(stored,))):
+                self._checkpoint()
+                self._index(segment)
+
+    def _index(self, segment: Segment) -> None:
+        head = segment.head
+        if head.start > self._part.end or len(self._part.traces) >= MOST_TRACES:
+            self._save_after(1)
+            start = self._saved_end = max(head.start, self._part.end)
+            self._part = Part(start=start, end=start, bases=self._part.bases)
+            self._removing.clear()
+        part = self._part
+        if head.end <= part.end:
+            return
+        try:
+            traces = [*accident_index.scan((segment,), self._detector)]
+        except (ValueError, IndexError):  # leave it unindexed, so that a search reads it
+            return
+        self._losses.note(
+            Quiet(self._chain, head.start, head.end, frozenset(self._detector.bases)),
+            may_lose_jobs=any(
+                deletion.may_lose_jobs for trace in traces for deletion in trace.deletions
+            ),
+        )
+        part.traces += (
+            trace for trace in traces if trace.offset >= part.end and self._matters(trace)
+        )
+        if len(self._detector.bases) > len(part.bases):
+            new = self._detector.bases - {base for base, _since in part.bases}
+            part.bases = [*part.bases, *((base, head.end) for base in sorted(new))]
+        prefixes = {*part.prefixes, *self._detector.take_other_prefixes()}
+        part.prefixes = sorted(prefixes) if len(prefixes) <= MOST_PREFIXES else [ANY_PREFIX]
+        part.end = head.end
+        self._unsaved_segments += 1
+
+    def _matters(self, trace: Trace) -> bool:
+        """Return False for a repeated removal of single jobs, which the index can omit."""
+        removed = {
+            (deletion.db, deletion.base)
+            for deletion in trace.deletions
+            if deletion.kind == "remove" and not deletion.may_be_batch
+        }
+        other_changes = {(deletion.db, deletion.base) for deletion in trace.deletions} - removed
+        other_changes |= {(db, base) for db, base, _is_pause in trace.pauses}
+        if not other_changes and removed <= self._removing:
+            return False
+        self._removing -= other_changes
+        self._removing |= removed
+        return True
+
+    def _count(self) -> None:
+        """Count the jobs of deleted states and databases now, so that no search has to."""
+        traces, began = self._part.traces, time.monotonic()
+        due = [
+            index
+            for index, trace in enumerate(traces)
+            if trace.offset >= self._counted_to
+            and any(deletion.listed is None for deletion in trace.deletions)
+        ]
+        if not due or began < self._count_at:
+            return
+        self._checkpoint()
+        self._save_after(LEAST_BYTES)  # a replay takes long
+        chain = self._listed()
+        with closing(Counter(self._store, chain, self._checkpoint)) as counter:
+            for index in due:
+                counted = (
+                    counter.count(traces[index].offset, deletion)
+                    if deletion.listed is None
+                    else deletion
+                    for deletion in traces[index].deletions
+                )
+                traces[index] = replace(traces[index], deletions=tuple(counted))
+        self._counted_to = self._part.end
+        # Some applications flush a cache all day.
+        took, listing = time.monotonic() - began, SECONDS_FOR_AN_OBJECT * len(chain.segments)
+        self._count_at = time.monotonic() + max(COUNTING_REST * took, listing)
+        self._save_after(0)
+
+    def _save_after(self, size: int) -> None:
+        """Save the index if `size` bytes, or `SAVE_SEGMENTS` segments, are unsaved."""
+        unsaved = self._part.end - self._saved_end
+        if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_SEGMENTS):
+            accident_index.save(self._store, self._chain, self._part)
+            self._saved_end, self._unsaved_segments = self._part.end, 0

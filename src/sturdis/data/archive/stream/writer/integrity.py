@@ -1,0 +1,109 @@
+"""Checks that the chain being written is still in the store, and not known to be damaged.
+
+A chain is a snapshot and the numbered segments of the replication stream after it.
+"""
+
+import time
+from collections.abc import Callable, Mapping
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain, Place
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import damage
+from sturdis.errors import ArchiveError
+
+PAGE = 1000
+"""Objects in one LIST request."""
+
+LONGEST_SECONDS = 600.0
+"""Longest time between two listings while one is needed, however large the archive is."""
+
+SECONDS_FOR_AN_OBJECT = 0.4
+"""The pause between routine listings, per object in the store.
+
+An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archive of any size.
+"""
+
+USUAL_SECONDS = 10.0
+"""The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter ones list sooner too."""
+
+
+class ChainWatch:
+    """Watches one chain. A store that does not answer is not taken for a damaged one.
+
+    Args:
+        store: Where the chain is.
+        chain: The chain, with at least one snapshot.
+        seconds: Time between two checks. The more objects there are, the fewer checks list them.
+        listed: Called with the sizes of all objects after each periodic listing.
+        keep_up: Called by the other checks; returns False if it needs a listing.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        chain: Chain,
+        seconds: float,
+        listed: Callable[[Mapping[str, int]], None] = lambda _sizes: None,
+        keep_up: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._store = store
+        self.chain = chain.name
+        self._snapshot: Place = chain.snapshots[-1]
+        self._seconds = seconds
+        self._list_at = self._may_list_at = 0.0
+        self._listed, self._keep_up = listed, keep_up
+        self.is_reachable = True
+        """Whether the store answered the last periodic check."""
+
+    def require_snapshot(self) -> None:
+        """Check, in two small requests, that the snapshot that a restore starts from is there.
+
+        Raises:
+            ArchiveError: `archive.damaged`; `archive.store`: it is not known.
+        """
+        if not self._has_snapshot():
+            self._require_complete(0)  # it may have been pruned in favor of a later one
+
+    def check(self, number: int) -> None:
+        """Run the periodic check; the segments before `number` are known to have been stored.
+
+        Raises:
+            ArchiveError: `archive.damaged`.
+        """
+        try:
+            now = time.monotonic()
+            is_due = now >= self._list_at or (now >= self._may_list_at and not self._keep_up())
+            if is_due or not self._has_snapshot() or damage.is_marked(self._store, self.chain):
+                self._listed(self._require_complete(number))
+        except ArchiveError as error:
+            if error.code == "archive.damaged":
+                raise
+            self.is_reachable = False
+        else:
+            self.is_reachable = True
+
+    def _has_snapshot(self) -> bool:
+        chain, place = Chain(self.chain, (), ()), self._snapshot
+        names = (chain.snapshot(place), chain.record(place))
+        return all(stores.exists(self._store, name) for name in names)
+
+    def _require_complete(self, number: int) -> dict[str, int]:
+        """List the store, and return the sizes of its objects."""
+        objects = self._store.objects()
+        if segments.first_missing(objects, self.chain, number):
+            objects = self._store.objects()  # a listing may overlap a prune or a merge
+            if missing := segments.first_missing(objects, self.chain, number):
+                raise stores.lacking(str(self._store), missing)
+        chain = next(listed for listed in layout.chains(objects) if listed.name == self.chain)
+        self._snapshot = chain.snapshots[-1]
+        is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
+        if is_marked and (known_damage := damage.recorded(self._store, chain)):
+            raise ArchiveError(
+                "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED
+            )
+        now, pace = time.monotonic(), min(1, self._seconds / USUAL_SECONDS)
+        self._list_at = now + pace * SECONDS_FOR_AN_OBJECT * len(objects)
+        self._may_list_at = now + min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)
+        return dict(objects)

@@ -1,0 +1,155 @@
+"""Searches a running archiver's chain for lost jobs, in a background thread.
+
+A chain is a snapshot and the replication stream after it. Each search is called a review, and
+continues where the last one ended; see data/archive/stream/loss/review.py.
+"""
+
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from threading import Event
+
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import review, shrinkage
+from sturdis.data.archive.stream.loss.review import Quiet, Review
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.errors import SturdisError
+
+SAVE_SECONDS = 60.0
+"""Interval for saving a review in which only the offset advanced."""
+
+SLOW_SECONDS, REST = 2.0, 3
+"""After a review that took over `SLOW_SECONDS` of CPU, pause `REST` times as long.
+
+Each deletion of jobs costs a replay, and some applications delete all day.
+"""
+
+
+class _StoppedError(Exception):
+    """Ends a review early."""
+
+
+class LossWatch:
+    """Tracks the archived server's losses in the background, as reading a snapshot is slow."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._review: Review | None = None
+        self._quiet, self._rests_until = Quiet(), 0.0
+        self._thread: ThreadPoolExecutor | None = None
+        self._request: Future[None] | None = None
+        self._has_missed = False
+        """Whether the last `look` was ignored, as a review or the pause after one was running."""
+        self._stop = Event()
+        self._saved: tuple[str, list[Shrinkage]] = ("", [])
+        self._saved_offset, self._saved_at = 0, time.monotonic()
+        self._compared_chain = ""
+        self._by_keys: list[Shrinkage] = []
+        self.found: list[Shrinkage] = []
+        """The losses that are neither accepted nor restored, as of the last review."""
+        self.has_failed = False
+        """Whether the last review could not be finished."""
+
+    @property
+    def is_well(self) -> bool:
+        """Whether no loss is known, and the last review has not failed."""
+        return not self.has_failed and all(loss.unknown for loss in self.found)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the background thread for `look` during the block."""
+        self._stop.clear()
+        with ThreadPoolExecutor(1, "review") as self._thread:
+            try:
+                yield
+            finally:
+                self._stop.set()
+
+    def note(self, stored: Quiet, *, may_lose_jobs: bool) -> None:
+        """Record a stored segment, so that a review skips it unless it may have lost jobs."""
+        if may_lose_jobs:
+            stored = replace(stored, start=stored.end)
+        elif (self._quiet.chain, self._quiet.end) == (stored.chain, stored.start):
+            stored = replace(stored, start=self._quiet.start)
+        self._quiet = stored
+
+    def look(self, sizes: Mapping[str, int]) -> None:
+        """Start a review of these objects, unless one is under way."""
+        if self._thread is None or self._stop.is_set():
+            return
+        is_busy = self._request is not None and not self._request.done()
+        self._has_missed = is_busy or time.monotonic() < self._rests_until
+        if not self._has_missed:
+            self.has_failed |= self._request is not None and self._request.exception() is not None
+            self._request = self._thread.submit(self._run_review, sizes)
+
+    def keep_up(self) -> bool:
+        """Advance past segments without deletions. Return False if `look` is needed instead."""
+        if self._thread is None or self._stop.is_set():
+            return True
+        if self._request is not None and not self._request.done():
+            return True
+        current, quiet = self._review, self._quiet
+        is_quiet = current and (
+            not quiet.chain or (quiet.chain == current.chain and quiet.start <= current.offset)
+        )
+        has_crashed = self._request is not None and self._request.exception() is not None
+        # A loss ends when its jobs are written again or accepted, which only a listing shows.
+        if current is None or not is_quiet or not self.is_well or has_crashed or self._has_missed:
+            return False
+        if not current.losses:
+            self._request = self._thread.submit(self._move_on, current, quiet)
+        return True
+
+    def _move_on(self, current: Review, quiet: Quiet) -> None:
+        current.offset = max(current.offset, quiet.end)
+        current.bases |= quiet.bases
+        with suppress(SturdisError):
+            self._save(current, [])
+
+    def _checkpoint(self) -> None:
+        if self._stop.is_set():
+            raise _StoppedError
+
+    def _run_review(self, sizes: Mapping[str, int]) -> None:
+        began = time.thread_time()
+        try:
+            current = self._review = self._review or review.load(self._store, sizes)
+            review.update(self._store, current, sizes, self._quiet, self._checkpoint)
+            by_jobs = [shrinkage.of_jobs(loss) for loss in current.losses]
+            self._compare_keys(current, sizes)
+        except _StoppedError:
+            return
+        except SturdisError:
+            self.has_failed = True
+            return
+        with suppress(SturdisError):  # it only saves work, and is tried again
+            self._save(current, by_jobs)
+        if (took := time.thread_time() - began) > SLOW_SECONDS:
+            self._rests_until = time.monotonic() + REST * took
+        self.found, self.has_failed = [*self._by_keys, *by_jobs], False
+
+    def _compare_keys(self, current: Review, sizes: Mapping[str, int]) -> None:
+        """Check each new chain for a drop in key count, and recheck while any drop persists."""
+        if self._by_keys or self._compared_chain != current.chain:
+            chains = layout.chains(sizes.items())
+            by_keys = list(shrinkage.of_keys(self._store, chains, current.explained))
+            for recovered in (shrunk for shrunk in self._by_keys if shrunk not in by_keys):
+                if any(chain.name == recovered.chain for chain in chains):
+                    shrinkage.note_recovery(self._store, recovered)
+            self._by_keys, self._compared_chain = by_keys, current.chain
+
+    def _save(self, current: Review, by_jobs: list[Shrinkage]) -> None:
+        if not self._saved[0] and not (by_jobs or current.explained):  # nothing took long to find
+            self._saved, self._saved_offset = (current.chain, []), 0
+        is_due = time.monotonic() - self._saved_at >= SAVE_SECONDS
+        if (current.chain, by_jobs) != self._saved or (
+            is_due and current.offset != self._saved_offset
+        ):
+            review.save(self._store, current)
+            self._saved, self._saved_offset = (current.chain, by_jobs), current.offset
+            self._saved_at = time.monotonic()

@@ -1,0 +1,262 @@
+"""Schedules the test restores (proofs), snapshots and pruning of a running archiver.
+
+Each round is a child process (data/restore/maintenance.py): it loads the archive into a scratch
+server, and neither its memory nor its failure may touch the archiver.
+"""
+
+import math
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+
+import msgspec
+from msgspec import Struct, field
+
+from sturdis.access.local import clock
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.notices import (
+    MaintenanceFailed,
+    Notice,
+    Position,
+    Proven,
+    Removed,
+    Renewed,
+    Scheduled,
+)
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.writer.archiver import Archiver
+from sturdis.errors import ArchiveError
+from sturdis.model.address import Address
+from sturdis.text.invocation import sturdis
+
+DAY_SECONDS = 86_400.0
+
+SHORTEST_SECONDS = 5.0
+"""Shortest interval that follows from a short retention."""
+
+SETTLE_SECONDS = 60.0
+"""Least pause after the start and after a round, unless the interval is shorter."""
+
+RETRY_SECONDS = 3600.0
+"""Pause after a round that failed, unless the interval is shorter."""
+
+REPLAY_BYTES = 256 << 20
+"""A round starts early once the stream since the snapshot exceeds this and twice its size."""
+
+POLL_SECONDS = 0.2
+
+CHILD = (sys.executable, "-P", "-m", "sturdis.data.restore.maintenance")
+
+
+class Policy(Struct, frozen=True):
+    """The user's settings for test restores, snapshots and pruning."""
+
+    keep: float | None = None
+    """The retention in seconds; None disables pruning."""
+    every: float | None = None
+    """Seconds between two rounds; None means a day, or the retention if that is shorter."""
+    server: str | None = None
+    """The scratch server's program; None picks an installed one."""
+
+    @property
+    def interval(self) -> float:
+        """Seconds between two rounds."""
+        by_retention = DAY_SECONDS if self.keep is None else max(self.keep, SHORTEST_SECONDS)
+        return self.every or min(DAY_SECONDS, by_retention)
+
+
+class Round(Struct, frozen=True):
+    """The input of the child. It holds the password, and so goes through a pipe."""
+
+    store: str
+    server: Address
+    policy: Policy
+    is_proof_only: bool = False
+    command: str = field(default_factory=sturdis)
+    """How Sturdis was invoked, for the commands in the child's advice."""
+
+
+class Outcome(Struct):
+    """The output of the child."""
+
+    proven: Proven | None = None
+    renewed: Renewed | None = None
+    removed: Removed | None = None
+    failed: MaintenanceFailed | None = None
+    needs_full_resync: bool = False
+    """Whether this machine cannot make the snapshot that is due, so that the server must."""
+    is_damaged: bool = False
+    """Whether the proof met a damaged object; the new chain is then proven soon."""
+    obstacle: str = ""
+    """Why the test restore could not run, with advice; empty if it ran or may on a retry."""
+    snapshot_offset: int = 0
+    """The offset of the snapshot in `renewed`."""
+
+    @property
+    def notices(self) -> list[Notice]:
+        """The notices to report, in order."""
+        possible = (self.proven, self.renewed, self.removed, self.failed)
+        return [notice for notice in possible if notice is not None]
+
+    @property
+    def is_worth_a_retry(self) -> bool:
+        """Whether the round should be repeated before its next regular time."""
+        differs = self.proven is not None and bool(self.proven.proof.differences)
+        is_unfinished = self.proven is None or not self.needs_full_resync
+        return differs or self.is_damaged or (self.failed is not None and is_unfinished)
+
+
+class Baseline(Struct, frozen=True):
+    """The newest snapshot of a chain, and when the archive was last maintained."""
+
+    chain: str
+    offset: int
+    size: int
+    maintained: float
+    """Seconds since 1970."""
+    proof: Proof | None
+
+    def is_outgrown(self, offset: int) -> bool:
+        """Return whether a restore at `offset` would spend most of its time on the stream."""
+        return offset - self.offset >= max(REPLAY_BYTES, 2 * self.size)
+
+    def after(self, outcome: Outcome) -> "Baseline | None":
+        """Return the baseline after a round; None if it must be read from the store."""
+        if outcome.proven is None or outcome.renewed is None:
+            return None
+        made, proof = outcome.renewed, outcome.proven.proof
+        return Baseline(self.chain, outcome.snapshot_offset, made.size, made.time_ms / 1000, proof)
+
+
+def read_baseline(store: Store) -> Baseline | None:
+    """Return the baseline of the newest chain; None if that cannot be read now."""
+    with suppress(ArchiveError):
+        chains = segments.chains(store)
+        if chains and chains[-1].snapshots:
+            record = segments.read_record(store, chains[-1], chains[-1].snapshots[-1])
+            proof = None
+            with suppress(ArchiveError):  # a round replaces a damaged proof
+                proof = segments.last_proof(store)
+            proven_ms = proof.time_ms if proof and not proof.differences else chains[0].begun_ms
+            maintained = min(proven_ms, record.time_ms) / 1000
+            return Baseline(chains[-1].name, record.offset, record.size, maintained, proof)
+    return None
+
+
+class Maintenance:
+    """Maintains the archive of one archiver."""
+
+    def __init__(self, archiver: Archiver, policy: Policy) -> None:
+        self._archiver, self._policy = archiver, policy
+        archiver.proof_seconds, archiver.keep = policy.interval, policy.keep
+        self._stop = Event()
+        self._baseline: Baseline | None = None
+        self._due: float | None = None
+        """The time of the next regular round, by `time.monotonic`."""
+        self.last_proof: Proof | None = None
+        """The last proof in the store, once that was read."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run rounds in the background during the block."""
+        if self._policy.keep is not None:
+            self._archiver.tell(Scheduled(self._policy.interval, self._policy.keep))
+        thread = Thread(target=self._schedule, name="maintenance")
+        thread.start()
+        try:
+            yield
+        finally:
+            self._stop.set()
+            thread.join()
+
+    def _schedule(self) -> None:
+        interval = self._policy.interval
+        pause = min(SETTLE_SECONDS, interval)
+        while not self._stop.wait(pause):
+            pause, stored = POLL_SECONDS, self._archiver.stored
+            if stored is None:
+                continue
+            if self._baseline is None or self._baseline.chain != stored.chain:
+                self._baseline = read_baseline(self._archiver.store)
+                self.last_proof = self._baseline.proof if self._baseline else self.last_proof
+            if self._baseline is None or self._baseline.chain != stored.chain:
+                pause = min(SETTLE_SECONDS, interval)
+            else:
+                pause = self._run_if_due(self._baseline, stored)
+
+    def _run_if_due(self, baseline: Baseline, stored: Position) -> float:
+        """Run a round if one is due, and return the seconds until the next check."""
+        interval, proofs = self._policy.interval, self._archiver.lease.proofs
+        problem = proofs.problem(baseline.proof, clock.now_ms()) if proofs else ""
+        self._archiver.is_unproven = bool(problem)
+        is_first = self._due is None
+        if self._due is None:
+            age = max(0.0, time.time() - baseline.maintained)
+            self._due = time.monotonic() + interval - age
+        is_outgrown = baseline.is_outgrown(stored.offset)
+        is_due = time.monotonic() >= self._due or is_outgrown
+        # Wrong rights or a missing scratch server should show now, and not in a day.
+        if not (is_due or (is_first and (baseline.proof is None or problem))):
+            return POLL_SECONDS
+        outcome = self._run_round(is_proof_only=not is_due, is_outgrown=is_outgrown)
+        failed = outcome.is_worth_a_retry
+        pause = min(RETRY_SECONDS if failed else SETTLE_SECONDS, interval)
+        if is_due or failed:
+            self._due = time.monotonic() + (pause if failed else interval)
+        self._baseline = baseline.after(outcome)
+        self.last_proof = self._baseline.proof if self._baseline else self.last_proof
+        return pause
+
+    def _run_round(self, *, is_proof_only: bool, is_outgrown: bool) -> Outcome:
+        archiver, before, began = self._archiver, self._archiver.stored, time.monotonic()
+        request = Round(str(archiver.store), archiver.address, self._policy, is_proof_only)
+        outcome = self._run_child(request)
+        if outcome.proven or outcome.obstacle:
+            archiver.is_unproven = bool(outcome.obstacle)
+            archiver.lease.record_round(outcome.obstacle, time.monotonic() - began)
+        after = archiver.stored  # it may have seen the record of the damage already
+        is_same_chain = before is not None and after is not None and before.chain == after.chain
+        # Without a proof nothing is pruned, so a fork pays only once it shortens a restore a lot.
+        # With bounded loss the server refuses writes until its snapshot is stored.
+        is_useful = outcome.proven is not None or is_outgrown
+        is_worth_it = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
+        resyncs = outcome.needs_full_resync and is_worth_it and is_same_chain
+        # Only the archived release writes its snapshots. If that is not installed, the server does.
+        is_remedied = resyncs and outcome.proven is not None and not outcome.is_damaged
+        for notice in outcome.notices:
+            if not (is_remedied and notice is outcome.failed):
+                archiver.tell(notice)
+        if resyncs:
+            archiver.wants_snapshot.set()
+        return outcome
+
+    def _run_child(self, request: Round) -> Outcome:
+        # A session of its own: Ctrl-C reaches the archiver, which then stops the child.
+        try:
+            with subprocess.Popen(
+                CHILD, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+            ) as child:
+                printed = self._communicate(child, pickle.dumps(request))
+            if self._stop.is_set():
+                return Outcome()
+            return msgspec.json.decode(printed, type=Outcome)
+        except OSError as error:
+            why = f"its process could not be started: {error.strerror}"
+        except msgspec.DecodeError:
+            why = f"its process ended with status {child.returncode}"
+        do = f"{sturdis()} archive prove TARGET STORE    shows more"
+        failed = MaintenanceFailed("the archive was not maintained", why, do)
+        return Outcome(failed=failed, obstacle=why)
+
+    def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes | None) -> bytes:
+        while not self._stop.is_set():
+            with suppress(subprocess.TimeoutExpired):
+                return child.communicate(request, timeout=POLL_SECONDS)[0]
+            request = None
+        child.terminate()  # it stops its scratch server and removes its files
+        return child.communicate()[0]

@@ -1,0 +1,37 @@
+"""Notices a failover while the former master is still up, and so still sends its stream."""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from sturdis.errors import SturdisError
+from sturdis.model.address import Address
+
+EVERY = 1.0
+"""Seconds between two lookups of the master."""
+
+
+class MasterWatch:
+    """Polls `find_master`, if given, in the background to see if `followed` is still master."""
+
+    def __init__(self, followed: Address, find_master: Callable[[], Address] | None) -> None:
+        self._followed = followed
+        self._find_master = find_master
+        self._next = time.monotonic() + EVERY
+        self._asking: threading.Thread | None = None
+        self._has_changed = False
+
+    def has_changed(self) -> bool:
+        """Return the latest answer without waiting, and ask again if that is due."""
+        is_idle = self._asking is None or not self._asking.is_alive()
+        if self._find_master is not None and is_idle and time.monotonic() >= self._next:
+            self._next = time.monotonic() + EVERY
+            self._asking = threading.Thread(target=self._ask, args=[self._find_master], daemon=True)
+            self._asking.start()
+        return self._has_changed
+
+    def _ask(self, find_master: Callable[[], Address]) -> None:
+        with suppress(SturdisError):  # silent sentinels are no reason to leave a master
+            master = find_master()
+            self._has_changed = not self._followed.reaches(master.host, master.port)

@@ -1,0 +1,65 @@
+"""Checks that a server enforces `--max-loss`: docs/decisions/archive.md#bounded-loss."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.notices import Followed, Notice, Unbounded
+from sturdis.errors import AccessError, TargetError, UsageError
+from sturdis.model import liveness, replies
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+
+
+def require_bound(server: Address, max_loss: float) -> None:
+    """Refuse a server that would accept writes for longer than `max_loss` without its archiver.
+
+    Raises:
+        UsageError: `usage`.
+        TargetError: It cannot be reached.
+    """
+    with Link(server) as link:
+        replication = client.info(link, "replication")
+        setting = replies.texts(link.call("CONFIG", "GET", "min-replicas-max-lag"))
+    info = {} if isinstance(replication, Unseen) else replication
+    other_replicas = replies.number(info, "connected_slaves") - len(replies.archivers(info))
+    lag = liveness.most_lag(max_loss)
+    settings = f"min-replicas-to-write 1 and min-replicas-max-lag {lag}"
+    do = (
+        f"set {settings} in its redis.conf and by CONFIG SET; clients are then refused until the "
+        "archiver runs"
+    )
+    if info.get("role") == "slave":
+        why, do = "it is a replica, and its master does not see the archiver", "name the master"
+    elif other_replicas:
+        why = f"{other_replicas} other replicas follow it, and one that answers is enough"
+        do = "leave out --max-loss"
+    elif "min_slaves_good_slaves" not in info:
+        why = f"it needs {settings}, and one of them is not set"
+    elif not setting[1:]:
+        why = f"it needs {settings}, and CONFIG GET is refused, so the latter is unknown"
+        do = "give the user +config|get, or leave out --max-loss"
+    elif int(setting[1]) > lag:
+        why = f"its min-replicas-max-lag is {setting[1]}, and {max_loss:g} s need {lag} at most"
+    else:
+        return
+    headline = f"{server} would not refuse writes in time if its archive were behind"
+    raise UsageError("usage", headline, why=why, do=do)
+
+
+def with_recheck(
+    notify: Callable[[Notice], None], server: Callable[[], Address], max_loss: float
+) -> Callable[[Notice], None]:
+    """Return `notify`, extended to warn after a reconnect if the settings are gone."""
+
+    def extended(notice: Notice) -> None:
+        notify(notice)
+        if isinstance(notice, Followed):
+            try:
+                with suppress(AccessError, TargetError):  # the archiver reports those itself
+                    require_bound(server(), max_loss)
+            except UsageError as error:
+                notify(Unbounded(error.what, error.why, error.do))
+
+    return extended

@@ -1,0 +1,94 @@
+"""Merges small segments, and small merged objects once more.
+
+One segment a second would be 86,400 objects a day, and every reader lists them all.
+"""
+
+import time
+from collections import deque
+from contextlib import suppress
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Place, SegmentObject
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError
+
+AT_ONCE = 60
+"""Segments that become one object."""
+
+MOST_BYTES = 4 << 20
+"""Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
+
+MOST_STREAM_BYTES = 32 << 20
+"""Also merge early at this many uncompressed bytes, which some readers hold in memory."""
+
+MOST_UNREMOVED = 20_000
+"""The most merged segments queued for deletion, which the credentials may not allow."""
+
+KEPT_SECONDS = 3600.0
+"""How long merged segments stay: a running restore may still read them."""
+
+
+class Merging:
+    """Merges the segments of one archiver, in the order in which they were stored.
+
+    Args:
+        store: The store of the segments.
+        at_once: Segments that become one object.
+        kept_seconds: How long merged segments stay.
+    """
+
+    def __init__(
+        self, store: Store, *, at_once: int = AT_ONCE, kept_seconds: float = KEPT_SECONDS
+    ) -> None:
+        self._store = store
+        self._at_once = at_once
+        self._kept_seconds = kept_seconds
+        self._chain = Chain("", (), ())
+        self._waiting: tuple[list[tuple[SegmentObject, bytes]], ...] = ([], [])
+        """Single segments, and objects that were merged once."""
+        self._merged: deque[tuple[float, str]] = deque(maxlen=MOST_UNREMOVED)
+        """The time at which each merged segment may be removed, and its name."""
+
+    def add(self, chain: str, place: Place, content: bytes) -> None:
+        """Add a stored segment, and merge when there are enough.
+
+        If the merge fails, the segments stay as they are.
+        """
+        if chain != self._chain.name:
+            self._chain, self._waiting = Chain(chain, (), ()), ([], [])
+        with suppress(ArchiveError):
+            self._add(0, SegmentObject(place), content)
+
+    def _add(self, level: int, stored: SegmentObject, content: bytes) -> None:
+        waiting = self._waiting[level]
+        if 4 * len(content) >= MOST_BYTES:
+            self._merge(level)
+            return
+        if waiting and waiting[-1][0].behind != stored.number:
+            waiting.clear()
+        waiting.append((stored, content))
+        size = sum(len(packed) for _stored, packed in waiting)
+        stream = stored.place.offset - waiting[0][0].place.offset
+        is_large = size >= MOST_BYTES or stream >= MOST_STREAM_BYTES
+        if len(waiting) >= (AT_ONCE if level else self._at_once) or is_large:
+            self._merge(level)
+
+    def _merge(self, level: int) -> None:
+        waiting = self._waiting[level].copy()
+        self._waiting[level].clear()
+        if len(waiting) <= 1:
+            return
+        first, last = waiting[0][0], waiting[-1][0]
+        merged = SegmentObject(first.place, last.behind - first.number)
+        content = segments.packed_together(packed for _stored, packed in waiting)
+        self._store.create(self._chain.segment(merged), content)
+        until = time.monotonic() + self._kept_seconds
+        self._merged += [(until, self._chain.segment(stored)) for stored, _content in waiting]
+        if not level and 4 * (last.place.offset - first.place.offset) < MOST_STREAM_BYTES:
+            self._add(1, merged, content)
+        self._remove()
+
+    def _remove(self) -> None:
+        while self._merged and self._merged[0][0] <= time.monotonic():
+            self._store.remove(self._merged[0][1])
+            self._merged.popleft()

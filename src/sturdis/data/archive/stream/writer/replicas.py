@@ -1,0 +1,133 @@
+"""Archiving a Sentinel group through one of its replicas.
+
+A master counts its archiver toward `min-replicas-to-write`, and sentinels list it as a replica. A
+replica forwards the same stream at the same offsets, and neither sees who follows it:
+docs/decisions/archive.md#with-sentinel.
+"""
+
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from sturdis.access.redis import client, sentinels
+from sturdis.access.redis.client import Link
+from sturdis.errors import TargetError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+from sturdis.text.invocation import sturdis
+
+MAX_LAG = 5
+"""Seconds of silence after which a replica is taken to have lost its master."""
+
+
+class ReplicaChoice:
+    """Returns the replica to follow; it stays the same for as long as it is in sync.
+
+    Args:
+        find_master: Returns the current master, with the login of all members.
+        only_if_counted: Return the master itself unless it has `min-replicas-to-write`.
+    """
+
+    def __init__(
+        self, find_master: Callable[[], Address], *, only_if_counted: bool = False
+    ) -> None:
+        self._find_master = find_master
+        self._only_if_counted = only_if_counted
+        self._chosen: Address | None = None
+
+    def __call__(self) -> Address:
+        """Return the server to follow now.
+
+        Raises:
+            TargetError: `target.unreachable`: there is no master, or no replica is in sync.
+        """
+        master = self._find_master()
+        info = _replication(master)
+        if self._only_if_counted and "min_slaves_good_slaves" not in info:
+            return master
+        candidates = in_sync(info, master) if info.get("role") == "master" else []
+        for candidate in sorted(candidates, key=lambda replica: replica != self._chosen):
+            with suppress(TargetError):  # the master lists a dead one for a while
+                if _replication(candidate).get("master_link_status") == "up":
+                    self._chosen = candidate
+                    return candidate
+        raise TargetError(
+            "target.unreachable",
+            f"no replica of {master.without_login()} is in sync",
+            why="the archiver follows a replica, so that the master never counts it as one",
+            do=f"{sturdis()} doctor    shows the state of each server",
+        )
+
+
+def in_sync(info: Mapping[str, str], master: Address) -> list[Address]:
+    """Return the replicas that INFO replication lists as online, with the login of `master`."""
+    listed = (replies.parts(value) for name, value in info.items() if name.startswith("slave"))
+    return [
+        replace(master, host=replica["ip"], port=replies.number(replica, "port"), path="")
+        for replica in listed
+        if replica.get("state") == "online"
+        and replica.get("port") != "0"
+        and replies.number(replica, "lag") <= MAX_LAG
+    ]
+
+
+def archivers(
+    info: Mapping[str, str], server: Address, *, everywhere: bool = False
+) -> list[Mapping[str, str]]:
+    """Return the INFO entries of the archivers that follow a server, or else one of its replicas.
+
+    Args:
+        info: The server's INFO replication.
+        server: Its address; the replicas take the same login.
+        everywhere: Whether to ask the replicas even if the server has an archiver itself.
+    """
+    entries = replies.archivers(info)
+    for replica in () if entries and not everywhere else in_sync(info, server):
+        with suppress(TargetError):
+            replica_info = _replication(replica)
+            if replica_info.get("master_replid") == info.get("master_replid"):
+                entries += replies.archivers(replica_info)
+    return entries
+
+
+def named_master(sentinel: Address) -> Address:
+    """Ask all sentinels behind one host name for the master, and return its address.
+
+    Args:
+        sentinel: A name that resolves to every sentinel, with the login of all members.
+
+    Raises:
+        TargetError: `target.unreachable`: none of them names a master.
+    """
+    views, why = [], "none of them watches exactly one master"
+    try:
+        resolved = socket.getaddrinfo(sentinel.host, sentinel.port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        resolved, why = [], error.strerror or str(error)
+    for host in sorted({str(entry[4][0]) for entry in resolved}):
+        try:
+            address = replace(sentinel, host=host)
+            with Link(address, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+                masters = link.call("SENTINEL", "MASTERS")
+                if isinstance(masters, tuple) and len(masters) == 1:
+                    name = sentinels.fields(masters[0])["name"]
+                    views.append(sentinels.ask_master(link.call, name))
+        except TargetError as error:
+            why = error.why
+    named = sentinels.place(sentinels.choose_master(views))
+    if named is None:
+        raise TargetError(
+            "target.unreachable",
+            f"no sentinel at {sentinel.without_login()} names a master",
+            why=why,
+            do=f"{sturdis()} doctor    shows the state of each sentinel",
+        )
+    return replace(sentinel, host=named[0], port=named[1])
+
+
+def _replication(server: Address) -> Mapping[str, str]:
+    with Link(server, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+        info = client.info(link, "replication")
+    return {} if isinstance(info, Unseen) else info

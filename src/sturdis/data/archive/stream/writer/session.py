@@ -1,0 +1,400 @@
+"""One replication link of an archiver: its snapshot, and the segments that are cut from it.
+
+A segment is a piece of the replication stream that ends after a complete unit: a command, or a
+transaction. A chain is a full resync with the segments after it.
+"""
+
+import math
+import time
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from threading import Event
+from typing import TYPE_CHECKING
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from sturdis.access.redis import link_errors
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
+from sturdis.data.archive.lease import other_writer
+from sturdis.data.archive.notices import Followed, Position, SnapshotBegun, Stored
+from sturdis.data.archive.segments import SnapshotUpload
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.key_count import KeyCount
+from sturdis.data.archive.stream.primary import FullResync, Primary
+from sturdis.data.archive.stream.wire import NOISE_BYTES, Pending, StreamError
+from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer.integrity import ChainWatch
+from sturdis.data.archive.stream.writer.master_watch import MasterWatch
+from sturdis.data.archive.stream.writer.stamps import Stamp
+from sturdis.data.archive.stream.writer.succession import Successor
+from sturdis.errors import ArchiveError, TargetError
+from sturdis.model import replies
+from sturdis.text.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.stream.writer.archiver import Archiver
+
+BUSY_BYTES = 32 << 10
+"""A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
+
+SEGMENT_BYTES = 4 << 20
+"""A segment of this size is uploaded at once; no more is read during a healthy upload."""
+
+MOST_PENDING = 32 << 20
+"""Bytes that are buffered while an upload fails or hangs; beyond that the server buffers them."""
+
+STALLED_SECONDS = 2.0
+"""Time after which an upload is taken to hang."""
+
+SLOW_SECONDS = 15.0
+"""Lag, beyond `every`, at which an upload that has not failed yet is reported."""
+
+ACK_SECONDS = 1.0
+LOOK_SECONDS = 0.2
+"""Timeout of one read of the stream."""
+
+REST_SECONDS = 0.02
+"""Pause after a short read, so that a busy server sends batches and not single commands."""
+
+UPLOAD_LOOK_SECONDS = 0.01
+"""The read timeout during an upload: a client may be blocked in WAIT."""
+
+RETRY_SECONDS = (1.0, 30.0)
+"""First and longest pause of the backoff."""
+
+LAST_ATTEMPT_SECONDS = 5.0
+"""How long the last upload is retried after a stop."""
+
+
+class _Upload(Struct):
+    """A segment that is being uploaded."""
+
+    name: str
+    content: bytes
+    after: Position
+    """The end of the archive once it is stored."""
+    attempt: Future[None]
+    stamp: Stamp
+    since: float
+    """When its first write arrived, by `time.monotonic`."""
+    retry_at: float = 0.0
+    pause: float = RETRY_SECONDS[0]
+
+
+class Session:
+    """One replication link, and the segments that are cut from it."""
+
+    _keys: KeyCount
+
+    def __init__(
+        self,
+        archiver: "Archiver",
+        position: Position | None,
+        uploads: ThreadPoolExecutor,
+        background: ThreadPoolExecutor,
+        stop: Event,
+    ) -> None:
+        self._archiver = archiver
+        self.position = position
+        self.has_begun = False
+        """Whether server and store were both reached."""
+        self.went_silent = False
+        self.is_overtaken = False
+        """Whether another archiver has already stored a segment under our next segment's name."""
+        self._uploads = uploads
+        self._background = background
+        """The executor for merges and listings, which no client waits for."""
+        self._stop = stop
+        self._upload: _Upload | None = None
+        self._cut_at = 0.0
+        self._pending_since: float | None = None
+        """When the first write arrived that is in no segment yet."""
+        self._heard_at = self._probed_at = self._checked_at = -math.inf
+        self._check: Future[None] | None = None
+
+    def run(self) -> None:
+        """Follow until the link ends or `stop` is set, and store all that was received."""
+        archiver = self._archiver
+        segments.require_readable(archiver.store)  # or the server might fork for nothing
+        with Primary(archiver.address, self._stop) as server:
+            # With --max-loss, the server refuses all writes until the backup attaches. So unless
+            # it can evict keys, attaching is never worse than waiting.
+            is_bounded = archiver.most_behind < math.inf
+            if not (is_bounded and server.info.get("maxmemory_policy") == "noeviction"):
+                server.require_backlog_room()
+            # A predecessor that is still running is connected to this server. If it follows another
+            # server, `succession` gives it time to object.
+            if archiver.lease.claim() and replies.archivers(server.info):
+                archiver.lease.await_answer(self._stop)
+            archiver.lease.require()
+            self.position, is_full_resync = self._synchronize(server)
+            self.has_begun = True
+            self._watch.require_snapshot()
+            archiver.promise(self.position.chain)
+            server.acknowledge(self.position.offset)
+            archiver.known, archiver.stored = self.position.chain, self.position
+            archiver.well(
+                Followed(server.server, is_full_resync, self.position.time_ms, self.position.chain)
+            )
+            pending = Pending(self.position.offset, self.position.db)
+            sampled = min(LOOK_SECONDS, archiver.every / 4)
+            self._keys = KeyCount(archiver.address, server.info.get("run_id"), sampled)
+            with closing(self._keys):
+                try:
+                    self._follow(server, pending)
+                except StreamError as error:
+                    raise link_errors.not_heard(archiver.address, str(error)) from error
+                finally:
+                    if not archiver.lease.is_lost:
+                        self._flush(pending)
+
+    def _synchronize(self, server: Primary) -> tuple[Position, bool]:
+        """Resume at the end of the archive, or start a chain; return whether it was the latter."""
+        known = self.position
+        answer = server.follow(known.history, known.offset) if known else server.follow("?", -1)
+        if isinstance(answer, FullResync):
+            return self._start_chain(server, answer), True
+        if known is None:
+            raise link_errors.not_heard(
+                self._archiver.address, "it answered PSYNC ? with +CONTINUE"
+            )
+        if answer.history != known.history and self._archiver.known != known.chain:
+            succession.require_silent(self._archiver.store, self._stop)
+            self._archiver.lease.confirm()
+        return replace(known, history=answer.history), False
+
+    def _start_chain(self, server: Primary, answer: FullResync) -> Position:
+        archiver, store = self._archiver, self._archiver.store
+        address = archiver.recorded_as or str(archiver.address.without_login())
+        histories = (answer.history, *server.histories)
+        successor = Successor(address, histories, archiver.known, archiver.claimed, archiver.ended)
+        archiver.ended = succession.end_last(store, successor, self._stop, archiver.lease.confirm)
+        self.position = None  # a chain that was ended is not resumed
+        existing_chains = frozenset(
+            chain.name for chain in segments.chains(store) if chain.snapshots
+        )
+        archiver.tell(SnapshotBegun(server.server, server.keys))
+        stamp = archiver.stamps.next()
+        archiver.stamps.record(store, stamp)
+        began = stamp.time_ms
+        encryption.adopt_keys(store, layout.MARKER, began)  # the store is known to be ours by now
+        place = Place(1, answer.offset, began)
+        chain = Chain(layout.chain_name(answer.history, began), (place,), ())
+        store.create(f"{chain.name}/{layout.BEGUN}", b"")
+        self.has_begun = True
+        upload = SnapshotUpload(server.snapshot())
+        store.upload(chain.snapshot(place), upload)
+        record = SnapshotRecord(
+            answer.history, answer.offset, began, server.server, server.keys, upload.size,
+            upload.sha256, upload.sha256, server.stream_db, address,
+            stamp.clock_ms if stamp.is_ahead else UNSET,
+        )  # fmt: skip
+        archiver.lease.confirm()
+        succession.require_alone(store, chain, existing_chains)
+        store.create(chain.record(place), segments.packed_record(record))
+        archiver.chain_watch = ChainWatch(
+            store, chain, archiver.watch, archiver.losses.look, archiver.losses.keep_up
+        )
+        return Position(
+            chain.name, answer.history, 1, answer.offset, record.db, began, upload.sha256
+        )
+
+    def _follow(self, server: Primary, pending: Pending) -> None:
+        archiver = self._archiver
+        acknowledged, acknowledged_at = -1, 0.0
+        master = MasterWatch(archiver.address, archiver.find_server)
+        ack_seconds = LOOK_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
+        self._heard_at = time.monotonic()
+        while not (self._stop.is_set() or master.has_changed() or archiver.wants_snapshot.is_set()):
+            archiver.lease.require()
+            is_stalled = time.monotonic() - self._cut_at > STALLED_SECONDS
+            room = MOST_PENDING if is_stalled else SEGMENT_BYTES
+            if len(pending) < room or not pending.has_data or self._upload is None:
+                self._receive(server, pending)  # one command may be larger
+            else:
+                self._heard_at = time.monotonic()
+                if self._upload.retry_at:
+                    self._stop.wait(LOOK_SECONDS)
+                futures.wait([self._upload.attempt], LOOK_SECONDS)
+            if self._pending_since is None and pending.has_data:
+                self._pending_since = time.monotonic()
+            self._poll_upload()
+            if self._is_due(pending):
+                self._cut(pending)
+            stored = self._stored_offset(pending)
+            now = time.monotonic()
+            self._poll_check(now)
+            is_due = stored != acknowledged or now - acknowledged_at >= ack_seconds
+            if is_due and self._lag(now) <= archiver.most_behind:
+                server.acknowledge(stored)
+                acknowledged, acknowledged_at = stored, now
+
+    def _receive(self, server: Primary, pending: Pending) -> None:
+        received = server.receive(LOOK_SECONDS if self._upload is None else UPLOAD_LOOK_SECONDS)
+        now = time.monotonic()
+        if received:
+            self._heard_at = now
+            pending.feed(received)
+            if len(received) < BUSY_BYTES:
+                self._stop.wait(REST_SECONDS)
+        elif now - max(self._heard_at, self._probed_at) >= self._archiver.quiet:
+            self._probed_at = now
+            try:
+                server.require_alive(pending.start + len(pending), now - self._heard_at)
+            except TargetError:
+                self.went_silent = True
+                raise
+
+    def _lag(self, now: float) -> float:
+        """Return the age in seconds of the oldest write that is not stored."""
+        since = self._pending_since if self._upload is None else self._upload.since
+        return 0.0 if since is None else now - since
+
+    def _stored_offset(self, pending: Pending) -> int:
+        """Return the offset up to which the store lacks no write."""
+        if self._upload is None and not pending.has_data:
+            return pending.end
+        return self._end.offset
+
+    @property
+    def _end(self) -> Position:
+        if self.position is None:
+            raise RuntimeError("the session is not synchronized")
+        return self.position
+
+    @property
+    def _watch(self) -> ChainWatch:
+        if self._archiver.chain_watch is None:
+            raise RuntimeError("the session is not synchronized")
+        return self._archiver.chain_watch
+
+    def _is_due(self, pending: Pending) -> bool:
+        size = pending.end - pending.start
+        if self._upload is not None or not (pending.has_data or size >= NOISE_BYTES):
+            return False
+        due = self._cut_at + self._archiver.every / (2 if size >= BUSY_BYTES else 1)
+        return size >= SEGMENT_BYTES or pending.is_awaited or time.monotonic() >= due
+
+    def _cut(self, pending: Pending) -> None:
+        """Start the upload of all complete units that were received."""
+        start, stamp = self._end, self._archiver.stamps.next()
+        end, db, time_ms = pending.end, pending.db, stamp.time_ms
+        body = (wire.select(pending.first_db), pending.take())
+        head = SegmentHead(
+            start.number, start.history, start.offset, end, db, time_ms, start.previous,
+            sum(map(len, body)), self._keys.sample(), stamp.clock_ms if stamp.is_ahead else UNSET,
+        )  # fmt: skip
+        content, sha256 = segments.compress_segment(head, body)
+        after = Position(start.chain, start.history, start.number + 1, end, db, time_ms, sha256)
+        name = f"{start.chain}/{SegmentObject(Place(start.number, start.offset, start.time_ms))}"
+        attempt = self._uploads.submit(self._store_segment, name, content, stamp)
+        self._cut_at = time.monotonic()
+        since = self._pending_since or self._cut_at
+        self._upload = _Upload(name, content, after, attempt, stamp, since)
+        self._pending_since = None
+
+    def _store_segment(self, name: str, content: bytes, stamp: Stamp) -> None:
+        """Upload a segment, and meanwhile check that the snapshot it depends on is still there."""
+        check = self._uploads.submit(self._watch.require_snapshot)
+        try:
+            self._archiver.stamps.record(self._archiver.store, stamp)
+            self._archiver.store.create(name, content)
+        finally:
+            futures.wait([check])
+        check.result()
+
+    def _poll_upload(self) -> None:
+        """Advance past an upload that has finished, or retry one that failed.
+
+        Raises:
+            ArchiveError: `archive.other_writer`, `archive.damaged`.
+        """
+        upload, now = self._upload, time.monotonic()
+        if upload is not None and now - upload.since > SLOW_SECONDS + self._archiver.every:
+            why = f"a write has waited {now - upload.since:.0f} s for its upload"
+            self._archiver.report_delay(f"the archive at {self._archiver.store} is slow", why)
+        if upload is None or not upload.attempt.done() or now < upload.retry_at:
+            return
+        if upload.retry_at:
+            upload.retry_at = 0.0
+            upload.attempt = self._uploads.submit(
+                self._store_segment, upload.name, upload.content, upload.stamp
+            )
+            return
+        try:
+            upload.attempt.result()
+        except ExistsError as error:
+            self.is_overtaken = True
+            why = f"{upload.name} already exists with other content"
+            raise other_writer(self._archiver.store, why) from error
+        except ArchiveError as error:
+            if error.code == "archive.damaged":
+                raise
+            self._archiver.trouble(error.what, error.why)
+            upload.retry_at = time.monotonic() + upload.pause
+            longest = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
+            upload.pause = min(2 * upload.pause, longest)
+            return
+        position = self._end
+        place = Place(position.number, position.offset, position.time_ms)
+        self._background.submit(self._archiver.merging.add, position.chain, place, upload.content)
+        self._archiver.indexer.add(position.chain, upload.content)
+        self._archiver.stored = self.position = upload.after
+        self._upload = None
+        self._archiver.well(Stored(upload.after))
+
+    def _poll_check(self, now: float) -> None:
+        """Start the periodic check of the chain, or take its result.
+
+        Raises:
+            ArchiveError: `archive.damaged`.
+        """
+        if self._check is None and now - self._checked_at >= self._archiver.watch:
+            self._checked_at = now
+            self._check = self._background.submit(self._watch.check, self._end.number)
+        elif self._check is not None and self._check.done():
+            check, self._check = self._check, None
+            check.result()
+        for shrinkage in self._archiver.losses.found:
+            self._archiver.report_shrinkage(shrinkage)
+
+    def _flush(self, pending: Pending) -> None:
+        """Store what was received before the link ended: the server may be gone.
+
+        A last segment without writes records that there were none until now, unless the link was
+        silent.
+
+        Raises:
+            ArchiveError: `archive.store`, when stopped while the store is unreachable.
+        """
+        deadline = time.monotonic() + LAST_ATTEMPT_SECONDS
+        idle_ms = self._archiver.now_ms() - self._end.time_ms
+        is_idle = idle_ms > self._archiver.every * 1000 and not self.went_silent
+        while self._upload is not None or pending.has_data or is_idle:
+            if self._upload is None:
+                is_idle = False
+                self._cut(pending)
+            elif not self._upload.attempt.done():
+                futures.wait([self._upload.attempt], LOOK_SECONDS)
+            elif self._upload.retry_at:
+                self._stop.wait(LOOK_SECONDS)
+            self._poll_upload()
+            if not self._stop.is_set():
+                deadline = time.monotonic() + LAST_ATTEMPT_SECONDS
+            elif time.monotonic() > deadline and self._upload is not None:
+                raise _not_stored(self._archiver.store, self._upload, pending)
+
+
+def _not_stored(store: Store, upload: _Upload, pending: Pending) -> ArchiveError:
+    size = pending.end - upload.after.offset + len(upload.content)
+    return ArchiveError(
+        "archive.store",
+        f"the last {size} bytes are not in the archive",
+        why=f"{store} did not take them within {LAST_ATTEMPT_SECONDS:.0f} s",
+        do=f"keep the server until `{sturdis()} archive run` has caught up",
+    )

@@ -1,0 +1,140 @@
+"""Decides which server may start the next chain: docs/decisions/archive.md#one-server.
+
+A chain is a full resync with the segments of the replication stream after it. Its end marker is an
+empty segment that takes the next segment's name, so that nobody can extend the chain.
+"""
+
+from collections.abc import Callable
+from threading import Event
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject
+from sturdis.data.archive.lease import WATCH_SECONDS, other_writer
+from sturdis.data.archive.notices import Position
+from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stream import wire
+from sturdis.errors import ArchiveError, suppress_codes
+from sturdis.model.commands import PLAIN
+
+
+class Successor(Struct, frozen=True):
+    """A server that is to be archived, with the evidence that it was archived there before."""
+
+    address: str
+    histories: tuple[str, ...]
+    """Its current and previous replication IDs."""
+    known: str = ""
+    """The chain that it is known to have written last."""
+    claimed: str = ""
+    """The last chain of the server that it is said to replace."""
+    ended: Position | None = None
+    """The position after the end marker of an earlier attempt, so that it is written once."""
+
+
+def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
+    """Return the position to resume from; None if a full resync is needed.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    if not chains or chains[-1].missing():
+        return None
+    chain, chain_end = chains[-1], None
+    with suppress_codes("archive.damaged"):  # a new chain follows, and this one stays
+        chain_end = segments.end_of(store, chain)
+    if chain_end is None:
+        return None
+    last, link = chain_end
+    number = last.number + 1 if isinstance(last, SegmentHead) else chain.snapshots[-1].number
+    return Position(
+        chain.name, last.history, number, link.offset, last.db, last.time_ms, link.sha256
+    )
+
+
+def end_last(
+    store: Store, server: Successor, stop: Event, confirm: Callable[[], None] = lambda: None
+) -> Position | None:
+    """Write an end marker, so that no other archiver extends the last chain.
+
+    Return the position after it; None if there is no chain that could be extended. `confirm` is
+    called last before anything is written, and raises to cancel.
+
+    Raises:
+        ArchiveError: `archive.other_writer`: another server or archiver writes there.
+    """
+    complete = tuple(chain for chain in segments.chains(store) if chain.snapshots)
+    if not complete:
+        return None
+    at = position_at_end(store, complete)
+    if server.known != complete[-1].name:
+        _require_same(store, complete[-1], at, server, stop)
+    confirm()
+    return at if at is None or at == server.ended else _write_end_marker(store, at)
+
+
+def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
+    """Refuse to complete a chain if another archiver has completed one meanwhile.
+
+    Raises:
+        ArchiveError: `archive.other_writer`.
+    """
+    rivals = (
+        {stored.name for stored in segments.chains(store) if stored.snapshots}
+        - before
+        - {chain.name}
+    )
+    if rivals:
+        raise other_writer(store, f"{min(rivals)} was stored meanwhile")
+
+
+def _require_same(
+    store: Store, last: Chain, at: Position | None, server: Successor, stop: Event
+) -> None:
+    history = last.history if at is None else at.history
+    is_promoted = any(server_history.startswith(history) for server_history in server.histories)
+    before = "a server whose record is damaged"
+    with suppress_codes("archive.damaged"):
+        before = segments.read_record(store, last, last.snapshots[-1]).address
+    if not (is_promoted or before == server.address or server.claimed == last.name):
+        raise _another_server(store, before, server.address)
+    require_silent(store, stop)
+
+
+def require_silent(store: Store, stop: Event) -> None:
+    """Refuse an archive that another archiver is writing to.
+
+    Raises:
+        ArchiveError: `archive.other_writer`.
+    """
+    before = segments.chains(store)
+    stop.wait(WATCH_SECONDS)
+    if segments.chains(store) != before:
+        raise other_writer(store, "it grew while nothing of this server was stored")
+
+
+def _write_end_marker(store: Store, at: Position) -> Position:
+    """Store an empty segment where the next one would be."""
+    body = wire.select(at.db)
+    head = SegmentHead(
+        at.number, at.history, at.offset, at.offset, at.db, at.time_ms, at.previous, len(body)
+    )
+    content, sha256 = segments.packed_segment(head, body)
+    name = f"{at.chain}/{SegmentObject(Place(at.number, at.offset, at.time_ms))}"
+    try:
+        store.create(name, content)
+    except ExistsError as error:
+        raise other_writer(store, f"{name} already exists with other content") from error
+    return replace(at, number=at.number + 1, previous=sha256)
+
+
+def _another_server(store: Store, before: str, now: str) -> ArchiveError:
+    adopt = PLAIN.sturdis("archive", "run", "--adopt", now, str(store))
+    return ArchiveError(
+        "archive.other_writer",
+        f"{store} is the archive of another server",
+        why=f"{before} wrote there last, and {now} does not share its replication history",
+        do=f"name a folder or prefix of its own; or, if it has replaced that server, {adopt}",
+    )

@@ -1,0 +1,250 @@
+"""Copies a multi-part AOF into a new data directory, on which `up` can start directly."""
+
+import contextlib
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from sturdis.access.local import binaries, data_folder, programs, rights, signals
+from sturdis.access.local import files as local_files
+from sturdis.access.local.aof_guard import CHUNK, chunks, ends, verify_rdb
+from sturdis.errors import DataError, ServerError
+from sturdis.model import servers
+from sturdis.model.aof import copying, guard, scan
+from sturdis.model.aof.copying import AofLocation, Copied, CopyProgress
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+from sturdis.model.aof.scan import Tail
+from sturdis.text.invocation import sturdis
+
+UNFINISHED = ".copying"
+"""The subdirectory that holds a copy in progress. `up` refuses a directory that has it."""
+
+
+class Files(Protocol):
+    """The files of the server that is copied."""
+
+    def size(self, path: Path) -> int:
+        """Return a file's size in bytes."""
+
+    def read(self, path: Path) -> Iterator[bytes]:
+        """Yield a file's content in chunks, up to its current size."""
+
+
+class LocalFiles:
+    """The `Files` of a server on this machine; its methods raise `OSError`."""
+
+    def size(self, path: Path) -> int:
+        """Return a file's size in bytes."""
+        return path.stat().st_size
+
+    def read(self, path: Path) -> Iterator[bytes]:
+        """Yield a file's content in chunks, up to its current size."""
+        with path.open("rb") as reader:
+            remaining = os.fstat(reader.fileno()).st_size
+            while remaining and (chunk := reader.read(min(CHUNK, remaining))):
+                remaining -= len(chunk)
+                yield chunk
+
+
+class CopyFolder:
+    """The destination directory. The AOF is moved into place only when it is complete.
+
+    Work files stay inside it, because it may be a volume's mount point.
+    """
+
+    def __init__(self, path: Path, again: str = "", source: Files | None = None) -> None:
+        self._source = source or LocalFiles()
+        self._path = path.absolute()
+        self._again = again or f"{sturdis()} copy DIR"
+        """The command to suggest after a failure, with DIR as the placeholder for a directory."""
+        self.work = self._path / UNFINISHED
+        self.parts = self.work / data_folder.AOF_FOLDER
+
+    @contextlib.contextmanager
+    def unfinished(self) -> Iterator[None]:
+        """Create and lock the work directory, and remove it when the block ends.
+
+        Leftovers of a copy that was killed are removed as well.
+
+        Raises:
+            DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
+            FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
+        """
+        programs.recall(self._path)
+        with self.writing():
+            is_new = not os.path.lexists(self._path)
+            if not is_new:
+                self._require_empty()
+                if rights.is_exposed(self._path):
+                    raise self._foreign_owner()
+            self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.work.mkdir(mode=0o700, exist_ok=True)
+            # Lock a file: network file systems cannot lock a directory.
+            flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+            lock = os.open(self.work / "lock", flags, 0o600)
+        try:
+            self._acquire(lock)
+            try:
+                with self.writing():
+                    self._require_empty()  # another copy may have ended before the lock was taken
+                    shutil.rmtree(self.parts, ignore_errors=True)
+                    self.parts.mkdir(mode=0o700)
+                yield
+            finally:
+                with signals.ignored():
+                    shutil.rmtree(self.work, ignore_errors=True)
+                    if is_new:
+                        with contextlib.suppress(OSError):  # not empty if the copy finished
+                            self._path.rmdir()
+        finally:
+            os.close(lock)
+
+    def manifest(self, origin: AofLocation) -> Manifest:
+        """Read the source server's current manifest.
+
+        Raises:
+            TargetError: `target.files_elsewhere`.
+            DataError: `data.manifest`.
+        """
+        path = Path(origin.folder) / origin.manifest
+        try:
+            is_here = isinstance(self._source, LocalFiles)
+            text = local_files.read_small(path) if is_here else b"".join(self._source.read(path))
+        except OSError as error:
+            raise copying.files_elsewhere(origin, f"{path}: {error.strerror}") from error
+        return guard.read_manifest(str(path), text)
+
+    def copy(
+        self, origin: AofLocation, manifest: Manifest, tell: Callable[[CopyProgress], None]
+    ) -> int:
+        """Copy and verify the files that a server loads, and truncate the last one safely.
+
+        Returns:
+            The number of bytes truncated, from a write that was in progress.
+
+        Raises:
+            DataError: `data.corrupt`, `data.torn_earlier` or `data.not_writable`.
+        """
+        with self.writing():
+            sources = [Path(origin.folder) / os.fsdecode(item.name) for item in manifest.loaded]
+            total = sum(map(self._source.size, sources))
+            done = 0
+            for path in sources:
+                for size in _write_file(self._source.read(path), self.parts / path.name):
+                    done += size
+                    tell(CopyProgress("copying", done, max(done, total)))
+            checked = [
+                self._check(item, last=item is manifest.loaded[-1]) for item in manifest.loaded
+            ]
+        return sum(checked)
+
+    def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> Copied:
+        """Write the manifest and the server's release, and move the copy into place.
+
+        Raises:
+            DataError: `data.not_writable`.
+        """
+        record = binaries.record(origin.server)
+        program = programs.recall(Path(origin.folder).parent)
+        with self.writing():
+            local_files.write_durably(
+                self.parts / guard.MANIFEST, Manifest(manifest.loaded).write()
+            )
+            content = msgspec.json.format(msgspec.json.encode(record))
+            local_files.write_durably(self.work / data_folder.RECORD, content)
+            for folder in (self.parts, self.work):
+                local_files.sync_folder(folder)
+            with signals.ignored():
+                self.parts.rename(self._path / data_folder.AOF_FOLDER)
+                (self.work / data_folder.RECORD).rename(self._path / data_folder.RECORD)
+            for folder in (self._path, self._path.parent):
+                local_files.sync_folder(folder)
+            names = sorted(path.name for path in (self._path / data_folder.AOF_FOLDER).iterdir())
+            files = [self._path / data_folder.AOF_FOLDER / name for name in names]
+        size = sum(path.stat().st_size for path in files)
+        if program:
+            programs.remember(self._path, program)
+        server = str(record.server)
+        return Copied(origin.address, str(self._path), tuple(names), size, left_out, server)
+
+    def _check(self, entry: ManifestEntry, *, last: bool) -> int:
+        path = self.parts / os.fsdecode(entry.name)
+        if entry.kind is FileKind.BASE:
+            is_rdb = servers.format_of(ends(path)[0]) is not None
+            if is_rdb and (verdict := verify_rdb(path)).problem:
+                raise guard.lost_base(str(path), verdict.problem)
+            if is_rdb:
+                return 0
+            if path.suffix == ".rdb":
+                raise guard.lost_base(str(path))
+        result = scan.scan(chunks(path))
+        if not last or result.tail is Tail.CORRUPT:
+            guard.decide(str(path), result, last=last)
+        os.truncate(path, result.safe_end)
+        local_files.sync_folder(path)
+        return result.excess
+
+    def _require_empty(self) -> None:
+        names = {item.name for item in self._path.iterdir()} if self._path.is_dir() else {"a file"}
+        user_files = {name for name in names if not data_folder.is_of_the_system(name)}
+        if user_files - {UNFINISHED}:
+            raise DataError(
+                "data.not_empty",
+                f"{self._path} exists and is no empty folder",
+                why="a copy is never mixed with other files",
+                do=f"{self._again}, with a folder that is empty or not there",
+            )
+
+    def _acquire(self, lock: int) -> None:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            raise DataError(
+                "data.locked",
+                f"another copy to {self._path} is under way",
+                why=f"another process holds {self.work}",
+                do="wait for it, or copy to another folder",
+            ) from error
+
+    def _foreign_owner(self) -> DataError:
+        return DataError(
+            "data.not_writable",
+            f"{self._path} belongs to another user",
+            why=f"user {self._path.stat().st_uid} could read every job in the copy",
+            do=f"{self._again}, with a folder of your own or one that is not there",
+        )
+
+    def writing(self) -> AbstractContextManager[None]:
+        """Raise `data.not_writable` if the folder cannot be written in the block."""
+        return data_folder.refusing(
+            self._path,
+            what="the copy {} cannot be made",
+            do=f"make room, or name another folder: {self._again}",
+        )
+
+
+def installed_server(folder: Path) -> str | None:
+    """Return the installed server of the release that wrote a copy; None if there is none.
+
+    The executable path that the copied server reports is never used.
+    """
+    record = data_folder.read_record(folder)
+    with contextlib.suppress(ServerError):
+        return None if record is None else str(next(binaries.offers(None, record, folder)).server)
+    return None
+
+
+def _write_file(content: Iterator[bytes], to: Path) -> Iterator[int]:
+    """Write and fsync a new file, yielding the size of each chunk."""
+    with to.open("xb") as writer:
+        for chunk in content:
+            writer.write(chunk)
+            yield len(chunk)
+        writer.flush()
+        os.fsync(writer.fileno())

@@ -1,0 +1,55 @@
+"""The files of a server in a pod, read through exec."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from sturdis.access.kubernetes import streams
+from sturdis.access.reach.pod import Container
+from sturdis.errors import ClusterError
+
+CHUNK = 4 << 20
+"""Bytes read per exec. Each exec has a timeout, so a stalled connection ends the copy."""
+
+CHUNK_SECONDS = 120.0
+
+
+class PodFiles:
+    """A `copy.folder.Files` for a container with `wc` and `dd`, as Redis' images have."""
+
+    def __init__(self, container: Container) -> None:
+        self._container = container
+
+    def size(self, path: Path) -> int:
+        """Return a file's size in bytes.
+
+        Raises:
+            ClusterError: The user may not exec, or the file cannot be read.
+        """
+        return int(self._run("wc", "-c", os.fspath(path)).split()[0])
+
+    def read(self, path: Path) -> Iterator[bytes]:
+        """Yield a file's content in chunks, up to its current size.
+
+        Raises:
+            ClusterError: As for `size`; fewer bytes arrived.
+        """
+        size = self.size(path)
+        for start in range(0, size, CHUNK):
+            wanted = min(CHUNK, size - start)
+            block = (f"bs={CHUNK}", f"skip={start // CHUNK}", "count=1")
+            chunk = self._run("dd", f"if={os.fspath(path)}", *block)[:wanted]
+            if len(chunk) < wanted:
+                raise self._failed(f"only {start + len(chunk)} of {size} bytes of {path} arrived")
+            yield chunk
+
+    def _run(self, *command: str) -> bytes:
+        cluster, pod, name = self._container
+        result = streams.run_program(cluster, pod, name, command, seconds=CHUNK_SECONDS)
+        if result.status:
+            raise self._failed(result.err.decode(errors="replace").strip())
+        return result.out
+
+    def _failed(self, why: str) -> ClusterError:
+        cluster, pod, name = self._container
+        return streams.exec_failed(cluster.commands, pod, name, why)

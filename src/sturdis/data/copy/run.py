@@ -1,0 +1,61 @@
+"""`copy`: makes a live server rewrite its AOF, and copies it while writes continue."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from sturdis.access.local import signals
+from sturdis.access.reach.server import reach
+from sturdis.data.copy.folder import CopyFolder
+from sturdis.data.copy.server import CopySource
+from sturdis.model.aof import copying
+from sturdis.model.aof.copying import Copied, CopyProgress
+from sturdis.model.spec import Spec
+from sturdis.model.target import ClusterRequest, TargetRequest
+
+
+def copy(
+    folder: Path,
+    target: TargetRequest | ClusterRequest | str | None,
+    tell: Callable[[CopyProgress], None],
+    spec: Spec | None = None,
+) -> Copied:
+    """Copy the AOF of a server on this machine, or in a pod, into a new directory.
+
+    The copy has every write that was acknowledged before the call.
+
+    Args:
+        folder: The destination, which is empty or does not exist.
+        target: An address, or a deployment in a cluster; None finds the running `up`.
+        tell: Called with the progress.
+        spec: The spec of a deployment in a cluster; None uses `load_spec()`.
+
+    Raises:
+        UsageError: The address is invalid.
+        TargetError: There is no target, its files are elsewhere, or the rewrite failed.
+        AccessError: The server refuses the login.
+        DataError: The directory cannot be written, or the copied files are damaged.
+    """
+    with reach(target, spec, reads_only=True) as reached:
+        reached.require_one_server("copy", "take a snapshot of each master, with BGSAVE")
+        files = CopyFolder(folder)
+        if reached.container is not None:
+            from sturdis.data.copy.pod import PodFiles
+
+            files = CopyFolder(folder, source=PodFiles(reached.container))
+        copied = _copy(CopySource(reached.address, reached.commands), files, tell)
+    return replace(copied, address=reached.name)
+
+
+def _copy(server: CopySource, files: CopyFolder, tell: Callable[[CopyProgress], None]) -> Copied:
+    with signals.unwinding():
+        origin = server.origin()
+        before = files.manifest(origin)
+        with files.unfinished(), server.keeping_history():
+            server.rewrite(tell)
+            manifest = files.manifest(origin)
+            copying.require_rewritten(origin, before, manifest)
+            left_out = files.copy(origin, manifest, tell)
+            copying.require_kept(manifest, files.manifest(origin))
+            return files.finish(origin, manifest, left_out)

@@ -1,0 +1,269 @@
+"""The source server of a copy: triggers an AOF rewrite, and keeps old files until the end."""
+
+import contextlib
+import fcntl
+import os
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from sturdis.access.local import files, running, signals
+from sturdis.access.redis import client
+from sturdis.access.redis import rewrite as redis_rewrite
+from sturdis.access.redis.client import LINK_SECONDS, Link
+from sturdis.access.redis.link_errors import not_heard
+from sturdis.errors import DataError, ServerError, TargetError, suppress_codes
+from sturdis.model import formats, replies, servers
+from sturdis.model.address import Address
+from sturdis.model.aof.copying import AofLocation, CopyProgress
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.replies import ErrorReply, Reply
+from sturdis.model.servers import Release, Server
+
+
+@dataclass(frozen=True)
+class CopyNote:
+    """A locked state file that remembers the original value of `aof-disable-auto-gc`."""
+
+    path: Path
+    before: str
+    """The setting's value before the first copy changed it."""
+
+    def remove(self) -> None:
+        """Delete the file, once the setting has been restored."""
+        self.path.unlink(missing_ok=True)
+
+
+class _StoredNote(msgspec.Struct, frozen=True):
+    before: str
+    format: int = formats.FIRST
+
+
+@contextlib.contextmanager
+def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
+    """Lock the state file of a server process during the block, creating it if needed.
+
+    If a killed copy left the file behind, its value is used instead of `setting`.
+
+    Args:
+        run_id: The server's `run_id`. A restart resets the setting, and changes this id.
+        setting: The current value of `aof-disable-auto-gc`.
+        name: The server's name, for messages.
+
+    Raises:
+        DataError: `data.locked` or `data.not_writable`.
+        FormatError: `format.newer`.
+    """
+    try:
+        path = running.state_folder() / "copying" / run_id
+    except OSError as error:
+        raise _not_writable(Path(error.filename), error) from error
+    try:
+        descriptor = _opened(path)
+    except BlockingIOError as error:
+        raise DataError(
+            "data.locked",
+            f"another copy of {name} is under way",
+            why=f"another process holds {path}",
+            do="wait for it, then copy again",
+        ) from error
+    except OSError as error:
+        raise _not_writable(path, error) from error
+    try:
+        yield CopyNote(path, _read_or_store(descriptor, path, setting))
+    finally:
+        os.close(descriptor)
+
+
+def _opened(path: Path) -> int:
+    """Open and lock a file. Retry if its previous holder deleted it in between.
+
+    Raises:
+        BlockingIOError: Another process holds the lock.
+        OSError: The file cannot be written.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    while True:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(descriptor)
+            raise
+        if os.fstat(descriptor).st_nlink:
+            return descriptor
+        os.close(descriptor)
+
+
+def _read_or_store(descriptor: int, path: Path, setting: str) -> str:
+    content = os.pread(descriptor, files.LONGEST_SMALL, 0)
+    if content in (b"yes", b"no"):  # earlier releases stored the bare setting
+        return content.decode()
+    formats.require_readable(str(path), content)
+    with contextlib.suppress(msgspec.DecodeError):
+        return msgspec.json.decode(content, type=_StoredNote).before
+    try:
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, msgspec.json.encode(_StoredNote(setting)), 0)
+    except OSError as error:
+        path.unlink()
+        raise _not_writable(path, error) from error
+    return setting
+
+
+def _not_writable(path: Path, error: OSError) -> DataError:
+    return DataError(
+        "data.not_writable",
+        f"no note can be left in {path.parent}",
+        why=f"{error.strerror}; without it, what a killed copy leaves set cannot be put back",
+        do="make room there and let this user write there, then copy again",
+    )
+
+
+KEEP = "aof-disable-auto-gc"
+SETTINGS = ("appendonly", "dir", "appenddirname", "appendfilename", KEEP)
+
+
+class CopySource:
+    """The server to copy. It must have the AOF enabled.
+
+    Args:
+        address: The server's address.
+        commands: Builds suggested commands for this server.
+    """
+
+    def __init__(self, address: Address, commands: Commands = PLAIN) -> None:
+        self._address = address
+        self._commands = commands
+
+    def origin(self) -> AofLocation:
+        """Ask the server for the location of its AOF, and for its release.
+
+        Raises:
+            TargetError: `target.no_aof`, `target.not_allowed`; it cannot be reached.
+            AccessError: The server refuses the login.
+            ServerError: `server.too_old`.
+        """
+        with Link(self._address, life_seconds=LINK_SECONDS) as link:
+            config = {name: self._setting(link, name) for name in SETTINGS}
+            info = self._info(link, "server")
+        release = self._release(info)
+        if config["appendonly"] != "yes":
+            raise TargetError(
+                "target.no_aof",
+                f"{self._address} keeps no append-only file",
+                why=f"its setting appendonly is {config['appendonly'] or 'not known to it'}",
+                do=f"{self._commands.sturdis('verify')}    says how to turn it on; then copy again",
+            )
+        return AofLocation(
+            str(self._address),
+            str(Path(config["dir"]) / config["appenddirname"]),
+            f"{config['appendfilename']}.manifest",
+            Server(release.product, release.version, info.get("executable", "")),
+        )
+
+    @contextlib.contextmanager
+    def keeping_history(self) -> Iterator[None]:
+        """Set `aof-disable-auto-gc` during the block, so that a rewrite deletes no file.
+
+        The setting is restored however the block ends, except by SIGKILL. In that case the next
+        copy finds the original value in a state file. A restart of the server also resets it.
+
+        Raises:
+            TargetError: `target.not_allowed`; it cannot be reached.
+            DataError: `data.locked`: another copy is running; `data.not_writable`: the state file.
+        """
+        with Link(self._address, life_seconds=LINK_SECONDS) as link:
+            run_id = self._info(link, "server").get("run_id", "")
+            if not re.fullmatch("[0-9a-f]{40}", run_id):  # it becomes a file name
+                raise not_heard(self._address, f"INFO gives {run_id!r} as its run_id")
+            setting = self._setting(link, KEEP)
+        with hold_note(run_id, setting, name=str(self._address)) as note:
+            try:
+                self._set_keep("yes")
+                yield
+            finally:
+                with signals.ignored():  # a second Ctrl-C must not interrupt this
+                    self._restore_setting(note)
+
+    def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
+        """Start a new AOF rewrite, and wait until it has finished.
+
+        A running rewrite is awaited first: only a new one is sure to include every write that has
+        been acknowledged.
+
+        Raises:
+            TargetError: `target.rewrite_failed`; it cannot be reached any more.
+        """
+        with Link(self._address) as link:
+            refused = redis_rewrite.anew(
+                link, lambda: self._info(link, "persistence"), lambda info: tell(_step(info))
+            )
+            if refused:
+                raise self._rewrite_failed(refused)
+            if failure := redis_rewrite.failure(self._info(link, "persistence")):
+                raise self._rewrite_failed(f"{failure}; see its log")
+
+    def _release(self, info: dict[str, str]) -> Release:
+        product, version = servers.told(info)
+        release = servers.release_of(product, ".".join(version.split(".")[:3]))
+        if release is None:
+            raise not_heard(self._address, f"INFO gives {version!r} as its release")
+        if release.too_old:
+            archive = PLAIN.sturdis("archive", "run", str(self._address), "file:///FOLDER")
+            raise ServerError(
+                "server.too_old",
+                f"{release} at {self._address} is too old to be copied",
+                why="before Redis 7.0 a rewrite replaces the append-only file while it is read",
+                do=f"{archive}    backs it up by replication",
+            )
+        return release
+
+    def _restore_setting(self, note: CopyNote) -> None:
+        # An unreachable server has stopped, which resets the setting.
+        with suppress_codes("target.unreachable"):
+            self._set_keep(note.before)
+        note.remove()
+
+    def _set_keep(self, value: str) -> None:
+        with Link(self._address, life_seconds=LINK_SECONDS) as link:
+            self._allowed(link.call("CONFIG", "SET", KEEP, value))
+
+    def _setting(self, link: Link, name: str) -> str:
+        reply = self._allowed(link.call("CONFIG", "GET", name))
+        return _as_text(reply[1]) if isinstance(reply, tuple) and reply else ""
+
+    def _info(self, link: Link, section: str) -> dict[str, str]:
+        return replies.parse(_as_text(self._allowed(link.call("INFO", section))))
+
+    def _allowed(self, reply: Reply) -> Reply:
+        return client.allowed(
+            reply,
+            f"{self._address} does not allow what a copy needs",
+            do="name a user who may CONFIG GET, CONFIG SET, INFO and BGREWRITEAOF",
+        )
+
+    def _rewrite_failed(self, why: str) -> TargetError:
+        return TargetError(
+            "target.rewrite_failed",
+            f"{self._address} did not rewrite its append-only file",
+            why=why,
+            do=f"{self._commands.sturdis('verify')}    shows whether the server is well; then copy "
+            "again",
+        )
+
+
+def _step(info: dict[str, str]) -> CopyProgress:
+    done, total = (
+        int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
+    )
+    return CopyProgress("rewriting", done, total)
+
+
+def _as_text(reply: Reply) -> str:
+    if isinstance(reply, ErrorReply):
+        return reply.text
+    return reply.decode(errors="surrogateescape") if isinstance(reply, bytes) else str(reply)

@@ -1,0 +1,49 @@
+"""Waits for the clients of a server whose address Sturdis cannot redirect."""
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from sturdis.data.migrate import preflight
+from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+
+POLL_SECONDS = 0.2
+
+WAIT_SECONDS = 600.0
+"""Default timeout for all clients to disconnect from a server."""
+
+
+class LeavingClients:
+    """Clients that their owners stop and reconfigure. They are waited for, never disconnected.
+
+    Args:
+        seconds: How long to wait for them to disconnect.
+        tell: Called with progress messages.
+    """
+
+    def __init__(self, seconds: float, tell: Callable[[str], None]) -> None:
+        self._seconds = seconds
+        self._tell = tell
+
+    def prepare(self, leader: MovingServer) -> None:
+        """Wait until all clients have disconnected.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        deadline, pause = time.monotonic() + self._seconds, threading.Event()
+        while connected := preflight.clients(leader.list_clients(), CLIENT_NAME):
+            if time.monotonic() > deadline:
+                raise preflight.connected(str(leader), connected)
+            self._tell(f"clients that still use {leader}: {len(connected)}")
+            pause.wait(POLL_SECONDS)
+
+    def hold(self, leader: MovingServer) -> None:
+        """Do nothing: all clients have already disconnected."""
+
+    def send_to(self, server: MovingServer) -> None:
+        """Do nothing: whoever operates the clients gives them the new address."""
+
+    def see_off(self, _server: MovingServer) -> Sequence[str]:
+        """Return no addresses: all clients have already disconnected."""
+        return ()

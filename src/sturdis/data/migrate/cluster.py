@@ -1,0 +1,197 @@
+"""Connects to both servers of a migration inside a Kubernetes cluster.
+
+The old server is behind a Service, and the new one is a spec's deployment. Sturdis reaches both
+through port forwards. They replicate directly, by DNS names that survive a pod's replacement.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster, connect
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.reach import sentinel_pods
+from sturdis.access.redis import client
+from sturdis.data.migrate.cluster_place import ClusterPlace
+from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
+from sturdis.data.migrate.plan import AT_NEW, AT_OLD
+from sturdis.data.migrate.sentinels import SentinelGroup
+from sturdis.data.migrate.server import MovingServer, Route
+from sturdis.errors import AccessError, ClusterError, MigrateError, TargetError
+from sturdis.model.address import Address
+from sturdis.model.commands import PLAIN
+from sturdis.model.manifests import SERVICE, Ref
+from sturdis.model.render import metadata, objects
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.model.spec import Spec
+from sturdis.model.target import ClusterRequest
+from sturdis.text.invocation import sturdis
+
+
+@contextmanager
+def reached(
+    source: Address, target: ClusterRequest, spec: Spec, *, forwards: bool
+) -> Iterator[ClusterPlace]:
+    """Connect to the old and the new server in Kubernetes, through port forwards.
+
+    Args:
+        source: The address that clients in the cluster use, with credentials.
+        target: The cluster, and the namespace of the deployment that is moved to.
+        spec: The spec of that deployment.
+        forwards: Whether the clients' Service shall lead to it.
+
+    Raises:
+        ClusterError: One of them is not found or not reached, or the Service cannot lead there.
+    """
+    with connect(target, spec) as (cluster, deployed), ExitStack() as stack:
+        old_pod = OldServer(cluster, source, deployed.namespace)
+        _refuse_unfit(old_pod, deployed, source)
+        login = kubernetes_pod.login(cluster, deployed, target.password)
+        master = sentinel_pods.find_serving(cluster, deployed, login).place
+        old_socket = stack.enter_context(
+            PortForward(cluster, ref_of_pod(old_pod.pod), old_pod.port)
+        )
+        new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
+        with _explained(old_socket, source):
+            old = stack.enter_context(_old_server(old_pod, source, old_socket))
+        new = _new_server(cluster, deployed, master, target.password, source, new_socket)
+        stack.enter_context(new)
+        if metadata.is_replicated(deployed):
+            new.sentinels = _sentinels(cluster, deployed, new.usual, stack)
+        with _explained(old_socket, old), _explained(new_socket, new):
+            place = ClusterPlace(
+                cluster, deployed, old_pod, old, new, forwards=forwards, pod=master.pod
+            )
+            if source.tls is not None:  # redis-py has no TLS over a local socket; as `verify` does
+                plain = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
+                place.job_address = replace(new.address, tls=None, path=plain.path)
+            try:
+                yield place
+            except MigrateError as error:
+                error.do = _in_cluster(error.do, place)
+                raise
+
+
+def _in_cluster(do: str, place: ClusterPlace) -> str:
+    """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
+    old, new, commands = str(place.old), str(place.new), place.commands
+    to_empty = replace(commands, spec_file="EMPTY")
+    pods = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
+    replacements = {
+        PLAIN.sturdis("migrate", "--from", old, "--to", new): commands.sturdis(
+            "migrate", "--from", old
+        ),
+        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): to_empty.sturdis(
+            "migrate", "--from", new
+        ),
+        PLAIN.sturdis("cli", "--target", old, "client", "list"): pods,
+        AT_OLD: f"typed into {place.prompt(place.old)}",
+        AT_NEW: f"typed into {place.prompt(place.new)}",
+    }
+    for plain, replacement in replacements.items():
+        do = do.replace(plain, replacement)
+    return do
+
+
+def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
+    """Refuse a target that is the old server itself, or lacks the TLS that clients use.
+
+    Raises:
+        MigrateError: `migrate.not_suited`.
+    """
+    new = objects.place(spec).pod
+    is_own = old_pod.service == Ref(SERVICE, spec.name, spec.namespace)
+    if is_own or ref_of_pod(old_pod.pod) in {
+        objects.place(spec, number).pod for number in metadata.pod_numbers(spec)
+    }:
+        raise MigrateError(
+            "migrate.not_suited",
+            f"{old_pod.service} leads to {new} itself",
+            why="clients use that server already; if it was moved, that was confirmed",
+            do="name the Service of another server with --from",
+        )
+    if source.tls is not None and spec.access.tls_secret is None:
+        raise MigrateError(
+            "migrate.not_suited",
+            f"{source} uses TLS, and {new} does not",
+            why="the spec names no certificate",
+            do="set access.tlsSecret in the spec to a Secret with tls.crt, tls.key and ca.crt, then"
+            f" run {sturdis()} apply",
+        )
+
+
+def _port(source: Address) -> int:
+    """Return the new server's port: with TLS if the old one uses that."""
+    return REDIS_PORT if source.tls is None else TLS_PORT
+
+
+def _old_server(old_pod: OldServer, source: Address, socket: PortForward) -> MovingServer:
+    login = client.admitted(replace(source, path=socket.path))
+    usual = replace(login, host=_host(old_pod.service), path="")
+    place = _host(old_pod.keeper), old_pod.port
+    return MovingServer(usual, route=Route(socket.path, place, source.host))
+
+
+def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -> SentinelGroup:
+    """Return the sentinels of a deployment, through ports that are forwarded until `stack` ends."""
+    addresses = {}
+    for number in metadata.pod_numbers(spec):
+        pod = objects.place(spec, number).pod
+        socket = stack.enter_context(PortForward(cluster, pod, SENTINEL_PORT))
+        addresses[f"in {pod}"] = replace(login, tls=None, path=socket.path)
+    return SentinelGroup(metadata.master_name(spec), addresses)
+
+
+def _new_server(  # noqa: PLR0917  one caller
+    cluster: Cluster,
+    spec: Spec,
+    place: ClusterDeployment,
+    password: str | None,
+    source: Address,
+    socket: PortForward,
+) -> MovingServer:
+    """Connect to the master of a deployment, as the user sturdis if it has passwords."""
+    pod = kubernetes_pod.find_pod(cluster, place)
+    login = kubernetes_pod.login(cluster, spec, password)
+    if isinstance(login, ClusterError):
+        raise login
+    user, port = STURDIS.name if login else None, _port(source)
+    host = _host(Ref(SERVICE, spec.name, spec.namespace))
+    usual = Address(host, port, username=user, password=login, tls=source.tls)
+    within = f"{place.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc", port
+    try:
+        with _explained(socket, usual):
+            # Connect by the name that clients use, so that the certificate must be valid for it.
+            return MovingServer(usual, route=Route(socket.path, within, source.host))
+    except AccessError as error:
+        given = password is not None
+        raise kubernetes_pod.denied(
+            place, pod, spec, error.why, cluster.commands, given=given
+        ) from error
+
+
+@contextmanager
+def _explained(socket: PortForward, server: Address | MovingServer) -> Iterator[None]:
+    """Replace the port forward's socket path in errors with the server's address.
+
+    Raises:
+        ClusterError: Its port cannot be reached.
+    """
+    try:
+        yield
+    except (TargetError, AccessError) as error:
+        if socket.path not in error.what:
+            raise
+        if socket.refusal is not None:
+            raise socket.refusal from error
+        error.do = error.do.replace("unix://USER@/PATH", "redis://USER@HOST")
+        error.what = re.sub(rf"unix://\S*{re.escape(socket.path)}\S*", str(server), error.what)
+        raise
+
+
+def _host(service: Ref) -> str:
+    return f"{service.name}.{service.namespace}.svc"

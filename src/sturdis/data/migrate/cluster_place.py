@@ -1,0 +1,278 @@
+"""A migration's changes in Kubernetes: the clients' Service, and one for the old server."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from sturdis.access.kubernetes import rights
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate import preflight, services
+from sturdis.data.migrate.forward import refuse_copying
+from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
+from sturdis.data.migrate.place import Place
+from sturdis.data.migrate.plan import Goal
+from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+from sturdis.data.migrate.services import Former
+from sturdis.errors import AccessError, MigrateError
+from sturdis.model.manifests import POD, SERVICE, Ref, is_ready
+from sturdis.model.render import metadata, objects
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text.units import listed
+
+AUTHORITY = "tls-ca-cert-file"
+"""The setting that a server needs in order to replicate from a master over TLS."""
+
+READY_SECONDS = 60.0
+"""Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
+
+QUIET_SECONDS = 1.5
+"""Seconds without clients after which none is expected back. BullMQ reconnects after one."""
+
+CUT_SECONDS = 8.0
+"""Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
+
+LEARN_SECONDS = 1.2
+"""Seconds for a Service change to reach the nodes, and for them to accept the next one.
+
+kube-proxy syncs at most once a second (--iptables-min-sync-period).
+"""
+
+POLL_SECONDS = 0.1
+
+
+class ClusterPlace(Place):
+    """Both servers of a move in a cluster, and what the move changes there.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment that is moved to.
+        found: The old server.
+        old: A connection to it.
+        new: A connection to the deployment's server.
+        forwards: Whether the clients' Service shall lead to the new server.
+        pod: The pod of the deployment's master; None for its first pod.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        found: OldServer,
+        old: MovingServer,
+        new: MovingServer,
+        *,
+        forwards: bool,
+        pod: Ref | None = None,
+    ) -> None:
+        self._cluster = cluster
+        self._old_pod = found
+        super().__init__(old, new)
+        self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
+        self.commands = cluster.commands
+        self.pod = str(self._pods[old])
+        self.origins = "the command line", "the spec"
+        before, port = found.before, old.usual.port
+        labels = self._selector(spec, forwards=forwards)
+        self._closed_route = services.led_to(before, labels, port, services.CLOSED)
+        target = "redis" if old.usual.tls is None else "redis-tls"
+        self._routes = {old: before, new: services.led_to(before, labels, port, target)}
+        self._service, self._keeper_service = found.look()
+        is_led = (
+            self._keeper_service is not None and services.change(self._service, before) is not None
+        )
+        self.clients = self if forwards or is_led else None
+        if forwards:
+            refuse_copying(old, new)
+            services.refuse_unmovable(self._service, found.service, self._pods[new])
+            self._refuse_other_login(spec)
+            self._refuse_unlabelled(spec)
+            others = services.others(
+                cluster.list(SERVICE, found.service.namespace), found.service, found.pod
+            )
+            self.warnings = tuple(services.warnings(self._service, found.service, others))
+
+    def _selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
+        """Return the pod selector that routes clients to the deployment's master.
+
+        Raises:
+            MigrateError: `migrate.clients`: clients are to be forwarded, and there are none.
+        """
+        if not metadata.is_replicated(spec):
+            return metadata.selector(spec)
+        service_spec = (self._cluster.get(Ref(SERVICE, spec.name, spec.namespace)) or {}).get(
+            "spec", {}
+        )
+        if forwards and all(port["port"] != REDIS_PORT for port in service_spec.get("ports", ())):
+            raise MigrateError(
+                "migrate.clients",
+                f"no Service leads to the master of {spec.name}",
+                why="the deployment has no proxy, so its clients must ask its sentinels",
+                do="leave out --forward, and give the clients the sentinels when migrate says so",
+            )
+        return dict(service_spec.get("selector") or metadata.selector(spec))
+
+    def prompt(self, server: MovingServer) -> str:
+        """Return a `kubectl exec` command that opens redis-cli on a server, bypassing Services."""
+        pod = self._pods[server]
+        words = ("exec", "-it", pod.name, "--", "redis-cli")
+        return self.commands.kubectl(*words, namespace=pod.namespace)
+
+    def _refuse_other_login(self, spec: Spec) -> None:
+        """Refuse to redirect clients to a server that would reject their credentials.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        login = replace(
+            self.new.address, username=self.old.usual.username, password=self.old.usual.password
+        )
+        try:
+            Link(login).close()
+        except AccessError as error:
+            do = f"set access: {{open: true}} in the spec, then {self.commands.sturdis('apply')}"
+            if login.password:
+                do = (
+                    "name a Secret with that password in access.passwordSecret of the spec, then "
+                    + self.commands.sturdis("apply")
+                    if spec.access.password_secret is None
+                    else f"put that password into the Secret {spec.access.password_secret}, as "
+                    f"{metadata.PREVIOUS_KEY}, then {self.commands.sturdis('apply')}. Both are "
+                    "valid then"
+                )
+            raise MigrateError(
+                "migrate.clients",
+                f"{self.new} would refuse the clients of {self.old}",
+                why=error.why,
+                do=f"{do}; or leave out --forward, and give clients the new address and password",
+            ) from error
+
+    def _refuse_unlabelled(self, spec: Spec) -> None:
+        """Refuse to redirect clients to a server whose NetworkPolicy would block them.
+
+        The policy must also admit the old server, which replicates from the new one in a rollback.
+        Clients that appear with their node's address, or run in other namespaces, are not checked.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        if not spec.access.network_policy:
+            return
+        clients = preflight.clients(self.old.list_clients(), CLIENT_NAME)
+        addresses = {client.address.rpartition(":")[0] for client in clients}
+        addresses.add(self._old_pod.pod["status"]["podIP"])
+        wanted = metadata.client_label(spec).items()
+        shut_out = [
+            pod["metadata"]["name"]
+            for pod in self._cluster.list(POD, self._old_pod.service.namespace)
+            if (pod.get("status") or {}).get("podIP") in addresses
+            and not wanted <= (pod["metadata"].get("labels") or {}).items()
+        ]
+        if shut_out:
+            (label,) = (f"{key}={value}" for key, value in wanted)
+            raise MigrateError(
+                "migrate.clients",
+                f"the NetworkPolicy of {spec.name} would not admit {listed(shut_out, 5)}",
+                why=f"clients, and the old server for the way back, need the label {label}",
+                do=f"{self.commands.kubectl('label', 'pod', *shut_out, label)}; add it to the"
+                " templates of all clients' pods too, or new ones would lack it",
+            )
+
+    def is_settled(self, goal: Goal) -> bool:
+        """Return whether nothing is left to change in the cluster once the servers are moved."""
+        service, keeper = self._old_pod.look()
+        if goal is not Goal.MOVE:
+            return keeper is None
+        return self.clients is None or services.change(service, self._routes[self.new]) is None
+
+    def changes(self, goal: Goal) -> Iterator[tuple[str, str]]:
+        """Yield each planned change in the cluster, as an action and a description."""
+        service, keeper = self._old_pod.service, self._old_pod.keeper
+        if goal is Goal.MOVE and self._keeper_service is None:
+            yield "create", f"{keeper}, which keeps leading to {self._pods[self.old]}"
+        if goal is Goal.MOVE and self.clients:
+            yield "change", f"{service}, which leads clients to {self._pods[self.new]} then"
+        if goal is Goal.ABORT and self.clients:
+            yield "change", f"{service}, which leads clients to {self._pods[self.old]} again"
+        if goal is not Goal.MOVE:
+            yield "delete", f"{keeper}"
+
+    def refuse_unallowed(self, goal: Goal) -> None:
+        """Refuse if the user lacks the RBAC permissions for these changes.
+
+        Raises:
+            ClusterError: `cluster.forbidden`.
+        """
+        verbs = ["create", "patch"] if goal is Goal.MOVE else ["patch", "delete"]
+        needed = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
+        needed += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
+        rights.refuse_unallowed(self._cluster.missing(dict.fromkeys(needed)), self.commands)
+
+    def begin(self, goal: Goal) -> None:
+        """Create a Service that keeps pointing at the old server, and set the CA for TLS."""
+        if goal is Goal.MOVE and self._keeper_service is None:
+            old_pod = self._old_pod
+            manifest = services.keeper(old_pod.service, old_pod.before, old_pod.pod, old_pod.port)
+            self._keeper_service = self._cluster.apply(manifest)
+        if self.old.usual.tls is not None:
+            self.new.configure({AUTHORITY: f"{metadata.TLS_FOLDER}/ca.crt"})
+
+    def end(self, goal: Goal) -> None:
+        """Delete the old server's Service after an abort or confirmation."""
+        if goal is not Goal.MOVE:
+            self._cluster.delete(self._old_pod.keeper)
+
+    def prepare(self, leader: MovingServer) -> None:
+        """Wait until the pod that clients will be sent to is ready.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        pod = self._pods[self.new if leader is self.old else self.old]
+        for manifest in self._cluster.watch(
+            POD, pod.namespace, name=pod.name, seconds=READY_SECONDS
+        ):
+            if is_ready(manifest):
+                return
+        raise MigrateError(
+            "migrate.clients",
+            f"{pod} has all data, and is not ready, so clients were not moved",
+            why="no Service leads to a pod that is not ready",
+            do=self.commands.kubectl("describe", "pod", pod.name, namespace=pod.namespace),
+        )
+
+    def hold(self, _leader: MovingServer) -> None:
+        """Point the clients' Service at a closed port, so that reconnecting clients keep retrying.
+
+        Existing connections stay open, so clients are not stalled while the change propagates.
+        """
+        self._service, _keeper = self._old_pod.look()
+        self._route(self._closed_route)
+        clock.sleep(LEARN_SECONDS)
+
+    def send_to(self, server: MovingServer) -> None:
+        """Point the clients' Service at a server."""
+        self._route(self._routes[server])
+
+    def _route(self, wanted: Former) -> None:
+        """Patch the clients' Service, relative to its last known state."""
+        change = services.change(self._service, wanted)
+        if change is not None:
+            self._service = self._cluster.patch(self._old_pod.service, change)
+
+    def see_off(self, server: MovingServer) -> Sequence[str]:
+        """Disconnect clients still routed to `server` until none returns; list any that persist."""
+        self._service, _keeper = self._old_pod.look()  # others may have changed it meanwhile
+        self._route(self._routes[self.new if server is self.old else self.old])
+        begun = last = time.monotonic()
+        while (now := time.monotonic()) - last < QUIET_SECONDS:
+            if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
+                if now - begun > CUT_SECONDS:  # They must reach it by another route.
+                    return [client.address for client in clients]
+                server.cut_clients()
+                last = now
+            clock.sleep(POLL_SECONDS)
+        return ()

@@ -1,0 +1,86 @@
+"""Compares the values of two servers, key by key.
+
+The leader is the current master, and the follower is the server that replicates it.
+"""
+
+import hashlib
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask, steps
+from sturdis.data.migrate import copying
+from sturdis.data.migrate.copying import Dialect
+from sturdis.model.replies import Command, text
+from sturdis.text.units import printable
+
+Key = tuple[int | None, bytes]
+"""A database and a key in it."""
+
+COMMON = Dialect(before_7=True)
+"""Restricts reads to commands from before Redis 7.0, so that both servers are read alike."""
+
+WORDS_OF_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
+"""Arguments per element, for write commands whose element order and batching may differ."""
+
+
+def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[Key]:
+    """Return the keys whose values differ, or that clients changed between the two reads.
+
+    Raises:
+        RefusedError: The user may not run a command.
+    """
+    differing: list[Key] = []
+    compared = 0
+    for db in keyspace.databases(leader):
+        with keyspace.selected(leader, db), keyspace.selected(follower, db):
+            for keys in steps(leader, at_once=copying.AT_ONCE):
+                differing += [(db, key) for key in _differing(leader, follower, keys)]
+                compared += len(keys)
+                tell(compared)
+    return differing
+
+
+def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float) -> str:
+    """Recheck keys while writes are paused; describe the first that differs, or return ""."""
+    deadline = time.monotonic() + seconds
+    for db, key in keys:
+        if time.monotonic() > deadline:
+            break
+        with keyspace.selected(leader, db), keyspace.selected(follower, db):
+            # A key that expires between the two reads is gone from both the second time.
+            if _differing(leader, follower, [key]) and _differing(leader, follower, [key]):
+                name = printable(key.decode(errors="replace"))
+                return f"the key {name} in database {db or 0} has different values"
+    return ""
+
+
+def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[bytes]:
+    on_leader, on_follower = _digests(leader, keys), _digests(follower, keys)
+    return [key for key in keys if on_leader.get(key) != on_follower.get(key)]
+
+
+def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
+    """Return a digest of each key's value. For an unsupported type, return only the type."""
+    kinds = dict(zip(keys, map(text, ask(link, (("TYPE", key) for key in keys))), strict=True))
+    values = copying.read_values(link, [key for key in keys if kinds[key] in copying.FIRST], COMMON)
+    unsupported = {key: kind for key, kind in kinds.items() if kind not in {*copying.FIRST, "none"}}
+    return {
+        **unsupported,
+        **{value.key: (value.expires, _digest(value.writes)) for value in values},
+    }
+
+
+def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
+    """Return a digest of the commands that rebuild a value, ignoring timestamps."""
+    ordered, unordered = hashlib.sha256(), set[int]()
+    for name, *words in writes:
+        if size := WORDS_OF_ELEMENT.get(str(name)):
+            elements = zip(*(words[1 + at :: size] for at in range(size)), strict=True)
+            if name == "ZADD":  # releases print the same score differently
+                unordered.update(hash((float(score), member)) for score, member in elements)
+            else:
+                unordered.update(map(hash, elements))
+        elif name != "PEXPIREAT":
+            ordered.update(repr((name, words[:5] if name == "XCLAIM" else words)).encode())
+    return ordered.digest(), frozenset(unordered)

@@ -1,0 +1,193 @@
+"""Reads and compares a server's queues: job digests, key counts and job id counters."""
+
+import hashlib
+import importlib.util
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
+from pathlib import Path
+from typing import NamedTuple
+
+from sturdis.access.bullmq.search import search_queues
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask, ask_each, info
+from sturdis.model import replies
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.queues import SPARE_IDS, Queue, QueueSnapshot
+from sturdis.model.replies import Command, ErrorReply, Reply, count, texts
+
+AT_ONCE = 200
+"""Maximum queues per script call, since a script blocks all clients."""
+
+ENDS = 1_000
+"""Number of job ids from each end of a state that go into its digest, besides the count."""
+
+DIGEST = """
+local found = {}
+for at, key in ipairs(KEYS) do
+  local kind = redis.call('TYPE', key).ok
+  local size, read = 'LLEN', 'LRANGE'
+  if kind == 'zset' then size, read = 'ZCARD', 'ZRANGE' end
+  if kind == 'list' or kind == 'zset' then
+    local first = redis.call(read, key, 0, ARGV[1] - 1)
+    local last = redis.call(read, key, -ARGV[1], -1)
+    local ids = table.concat(first, ' ') .. '\\n' .. table.concat(last, ' ')
+    found[at] = redis.call(size, key) .. ':' .. redis.sha1hex(ids)
+  else
+    found[at] = '0:'
+  end
+end
+return found
+"""
+"""Lua script that returns `count:sha1` for each state key, hashing the ids at both ends."""
+
+RAISE = """
+for _, key in ipairs(KEYS) do
+  if redis.call('EXISTS', key) == 1 then redis.call('INCRBY', key, ARGV[1]) end
+end
+"""
+
+
+def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
+    """Return a snapshot of each queue in all databases.
+
+    Raises:
+        RefusedError: The user may not run a command; so do the other functions here.
+    """
+    search = search_queues(link, one_node=True)
+    if not search.coverage.is_complete:
+        raise RefusedError(str(search.coverage))
+    return search.queues
+
+
+def names(link: Link) -> tuple[Queue, ...]:
+    """Return the names of all queues in all databases."""
+    return tuple(snapshot.queue for snapshot in find_queues(link))
+
+
+class Question(NamedTuple):
+    """A prepared digest command for several queues of one database."""
+
+    db: int | None
+    queues: tuple[Queue, ...]
+    command: Command
+
+
+def questions(queues: Sequence[Queue]) -> tuple[Question, ...]:
+    """Prepare the commands for `difference` in advance: that is slow for thousands of queues."""
+    prepared = []
+    for db, batch in _grouped(queues):
+        keys = [queue.key(state.part) for queue in batch for state in STATES]
+        prepared.append(Question(db, batch, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
+    return tuple(prepared)
+
+
+def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
+    """Describe the first difference between two idle servers; empty if there is none.
+
+    Both servers are queried concurrently.
+    """
+    for question in asked:
+        with keyspace.selected(one, question.db), keyspace.selected(other, question.db):
+            one.send(question.command)
+            other.send(question.command)
+            answers = one.receive(), other.receive()
+            digests, other_digests = (
+                _digest_without_script(link, question.queues) if _is_unknown(reply) else reply
+                for link, reply in zip((one, other), answers, strict=True)
+            )
+        for reply in (digests, other_digests):
+            if isinstance(reply, ErrorReply):
+                raise RefusedError(f"EVAL_RO is refused: {reply.text}")
+        if digests != other_digests:
+            return _first_difference(question.queues, texts(digests), texts(other_digests))
+    keys, other_keys = (lasting_keys(_fields(link)) for link in (one, other))
+    return "" if keys == other_keys else f"there are {dict(keys)} and {dict(other_keys)} keys"
+
+
+def _is_unknown(reply: Reply) -> bool:
+    return isinstance(reply, ErrorReply) and reply.text.startswith("ERR unknown command")
+
+
+def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
+    """Compute `DIGEST` without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
+    states = [queue.key(state.part) for queue in queues for state in STATES]
+    kinds = dict(zip(states, ask(link, (("TYPE", key) for key in states)), strict=True))
+    reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
+    used = {key: reads[kind] for key, kind in kinds.items() if kind in (b"list", b"zset")}
+    batches = (
+        [(size, key), (read, key, 0, ENDS - 1), (read, key, -ENDS, -1)]
+        for key, (size, read) in used.items()
+    )
+    digests = dict.fromkeys(states, b"0:")
+    for key, (size, *ends) in zip(used, ask_each(link, batches), strict=True):
+        ids = b"\n".join(b" ".join(end) for end in ends if isinstance(end, tuple))
+        sha1 = hashlib.sha1(ids, usedforsecurity=False).hexdigest()
+        digests[key] = f"{count(size)}:{sha1}".encode()
+    return tuple(digests.values())
+
+
+def _first_difference(
+    queues: Sequence[Queue], digests: Sequence[str], other_digests: Sequence[str]
+) -> str:
+    states = ((queue, state) for queue in queues for state in STATES)
+    for (queue, state), digest, other_digest in zip(states, digests, other_digests, strict=True):
+        if digest != other_digest:
+            sizes = (text.partition(":")[0] for text in (digest, other_digest))
+            return f"{queue} has {' and '.join(sizes)} jobs in {state.name}, or other ones"
+    return ""
+
+
+def lasting_keys(fields: Mapping[str, str]) -> Mapping[str, int]:
+    """Return by database how many keys never expire, from the fields of INFO."""
+    databases = {name: replies.parts(text) for name, text in fields.items() if name[:2] == "db"}
+    sizes = {
+        name: replies.number(parts, "keys") - replies.number(parts, "expires")
+        for name, parts in databases.items()
+    }
+    return {name: size for name, size in sizes.items() if size}
+
+
+def keys(link: Link) -> Mapping[str, int]:
+    """Return the number of keys by database."""
+    databases = {name: text for name, text in _fields(link).items() if name[:2] == "db"}
+    return {name: replies.number(replies.parts(text), "keys") for name, text in databases.items()}
+
+
+def _fields(link: Link) -> Mapping[str, str]:
+    answer = info(link, "keyspace")
+    if isinstance(answer, Mapping):
+        return answer
+    raise RefusedError(answer.reason)
+
+
+def added(link: Link, queues: Sequence[Queue]) -> int:
+    """Return the sum of the queues' job id counters, which is the number of jobs ever added."""
+    total = 0
+    for db, batch in _grouped(queues):
+        with keyspace.selected(link, db):
+            (counters,) = ask(link, [("MGET", *(queue.key("id") for queue in batch))])
+            total += sum(map(count, counters if isinstance(counters, tuple) else ()))
+    return total
+
+
+def raise_ids(link: Link, queues: Sequence[Queue]) -> None:
+    """Raise the counters of job ids, so that the next ones differ from the other server's."""
+    for db, batch in _grouped(queues):
+        with keyspace.selected(link, db):
+            keys = [queue.key("id") for queue in batch]
+            ask(link, [("EVAL", RAISE, len(keys), *keys, SPARE_IDS)])
+
+
+def load_scripts(link: Link) -> None:
+    """Preload BullMQ's scripts, for clients that retry a transaction with EVALSHA."""
+    package = importlib.util.find_spec("bullmq")
+    if package is not None and package.origin is not None:
+        scripts = sorted(Path(package.origin).parent.joinpath("commands").glob("*.lua"))
+        ask(link, (("SCRIPT", "LOAD", script.read_bytes()) for script in scripts))
+
+
+def _grouped(queues: Iterable[Queue]) -> Iterator[tuple[int | None, tuple[Queue, ...]]]:
+    """Yield the queues of each database in batches of `AT_ONCE`."""
+    for db, group in groupby(queues, lambda queue: queue.db):
+        while batch := tuple(islice(group, AT_ONCE)):
+            yield db, batch

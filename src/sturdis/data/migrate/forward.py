@@ -1,0 +1,238 @@
+"""Listens on the old server's address, and forwards its clients to the new one."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections.abc import Coroutine, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import msgspec
+
+from sturdis.access.local import ports
+from sturdis.data.migrate import compatibility
+from sturdis.data.migrate.server import MovingServer
+from sturdis.errors import MigrateError, SturdisError
+from sturdis.model.address import Address
+from sturdis.text.invocation import sturdis
+
+CHUNK = 1 << 16
+"""Bytes that are read at once."""
+
+GRACE_SECONDS = 0.5
+"""How long clients have to read their last replies when the forwarding ends."""
+
+WAITING = 512
+"""The listen backlog."""
+
+Result = TypeVar("Result")
+
+
+class Relay(AbstractContextManager["Relay"]):
+    """A TCP proxy that holds accepted connections until `send_to` names their destination.
+
+    Args:
+        hosts: Addresses of this machine to listen on.
+        port: The port.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
+
+    def __init__(self, hosts: Sequence[str], port: int) -> None:
+        self._destination: Address | None = None
+        self._clients: set[asyncio.StreamWriter] = set()
+        self._request_tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.new_event_loop()
+        self._has_destination = asyncio.Event()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+        with ExitStack() as unless_started:
+            unless_started.callback(self._stop)
+            starting = asyncio.start_server(self._connect, hosts, port, backlog=WAITING)
+            self._server = self._run(starting)
+            unless_started.pop_all()
+
+    @property
+    def connections(self) -> int:
+        """How many clients are connected."""
+        return len(self._clients)
+
+    def send_to(self, address: Address) -> None:
+        """Forward all connections from now on, those that wait too."""
+        self._destination = address
+        self._loop.call_soon_threadsafe(self._has_destination.set)
+
+    def __exit__(self, *_error: object) -> None:
+        self._run(self._close())
+        self._stop()
+
+    def _run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    def _stop(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    async def _close(self) -> None:
+        """Stop forwarding commands, let pending replies drain, and close all connections."""
+        self._server.close()
+        for task in tuple(self._request_tasks):
+            task.cancel()
+        if self._request_tasks:
+            await asyncio.sleep(GRACE_SECONDS)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        """Forward for one client until one side has ended."""
+        connection = client.get_extra_info("socket")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._clients.add(client)
+        writers = [client]
+        try:
+            await self._has_destination.wait()
+            replies, server = await self._open()
+            writers.append(server)
+            async with asyncio.TaskGroup() as directions:
+                request_task = directions.create_task(_pass_on(requests, server))
+                self._request_tasks.add(request_task)
+                request_task.add_done_callback(self._request_tasks.discard)
+                directions.create_task(_pass_on(replies, client))
+        except* OSError:
+            pass  # one side is gone, or the server is down
+        finally:
+            self._clients.discard(client)
+            for writer in writers:
+                writer.close()
+
+    async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        assert self._destination is not None  # noqa: S101  it is known
+        if self._destination.path:
+            return await asyncio.open_unix_connection(self._destination.path)
+        return await asyncio.open_connection(self._destination.host, self._destination.port)
+
+
+async def _pass_on(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    while chunk := await source.read(CHUNK):
+        sink.write(chunk)
+        await sink.drain()
+    with contextlib.suppress(OSError):
+        sink.write_eof()
+
+
+class ForwardedClients(AbstractContextManager["ForwardedClients"]):
+    """Clients that keep using the old server's address, which a `Relay` takes over.
+
+    The old server moves to another port.
+
+    Args:
+        source: The old server, which runs on this machine.
+    """
+
+    def __init__(self, source: MovingServer) -> None:
+        self._source = source
+        self._relay: Relay | None = None
+
+    @property
+    def connections(self) -> int:
+        """How many clients use the old address."""
+        return 0 if self._relay is None else self._relay.connections
+
+    def prepare(self, leader: MovingServer) -> None:
+        """Record the old server's spare port in the marker, so a later run can find the server."""
+        note = leader.look().note
+        if note is not None and not note.spare_port:
+            leader.write_note(msgspec.structs.replace(note, spare_port=ports.free_port()))
+
+    def hold(self, leader: MovingServer) -> None:
+        """Accept connections at the old address, and let them wait.
+
+        Raises:
+            MigrateError: `migrate.clients`: it cannot be listened on.
+        """
+        note = leader.look().note
+        if self._relay is not None or note is None:
+            return
+        hosts = self._source.hosts()
+        self._source.move_aside(note.spare_port)
+        try:
+            self._relay = Relay(hosts, self._source.usual.port)
+        except OSError as error:
+            self._source.move_back()
+            raise _cannot_listen(self._source.usual, error) from error
+
+    def send_to(self, server: MovingServer) -> None:
+        """Forward clients to a server. For the old server, stop the relay to free its port."""
+        if server is self._source:
+            self.__exit__()
+            return
+        self.prepare(server)
+        self.hold(server)
+        if self._relay is not None:
+            self._relay.send_to(server.address)
+
+    def see_off(self, _server: MovingServer) -> Sequence[str]:
+        """Return no addresses: clients can reach the old address only through the relay."""
+        return ()
+
+    def __exit__(self, *_error: object) -> None:
+        if self._relay is not None:
+            self._relay.__exit__()
+            self._relay = None
+
+
+def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
+    """Refuse to forward clients that the new server would not admit.
+
+    Raises:
+        MigrateError: `migrate.clients`.
+    """
+    old, new = source.address, target.address
+    if old.path or (old.tls is None) is not (new.tls is None):
+        raise _not_forwarded("only one of the two addresses uses TLS, or the old one is a socket")
+    try:
+        login = replace(new, username=old.username, password=old.password)
+        MovingServer(login).link.close()
+    except SturdisError as error:
+        raise _not_forwarded(f"the new server refuses their login: {error.why}") from error
+
+
+def refuse_copying(source: MovingServer, target: MovingServer) -> None:
+    """Refuse to forward if keys must be copied, as clients would wait for the whole copy.
+
+    Raises:
+        MigrateError: `migrate.clients`.
+    """
+    new = target.look()
+    if new.note is None:
+        source.take_inventory()
+    old = source.look()
+    if new.note is None and (why := compatibility.why_copied(old, new)):
+        raise _not_forwarded(f"{why}, and they would wait for a copy")
+    if new.note is not None and new.note.copying:
+        raise _not_forwarded("this move copies keys, and they would wait for that")
+
+
+def _cannot_listen(address: Address, error: OSError) -> MigrateError:
+    return MigrateError(
+        "migrate.clients",
+        f"{address} cannot be listened on, so clients were not moved",
+        why=error.strerror or str(error),
+        do=f"run {sturdis()} migrate --forward on the old server's machine, with the right to "
+        "listen on its port",
+    )
+
+
+def _not_forwarded(why: str) -> MigrateError:
+    return MigrateError(
+        "migrate.clients",
+        "clients of the old server cannot be forwarded to the new one",
+        why=why,
+        do="leave out --forward, and stop the clients when migrate says so",
+    )

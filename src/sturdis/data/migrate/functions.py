@@ -1,0 +1,65 @@
+"""Copies Redis function libraries. Replication carries them over, but copying keys does not.
+
+They are copied as source code, which every release reads, unlike the format of FUNCTION DUMP.
+"""
+
+from collections.abc import Mapping
+
+from sturdis.access.redis.client import Link, ask
+from sturdis.errors import MigrateError
+from sturdis.model.aof import stamp
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply
+
+TRIAL = b"sturdis_migrate_trial"
+"""Name under which a library is loaded to see whether that works."""
+
+POSITION = stamp.LIBRARY.encode()
+"""The library in which a Sentinel deployment records its replication offset. Never copied."""
+
+
+def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
+    """Return the source code of each library by its name."""
+    reply = link.call("FUNCTION", "LIST", "WITHCODE")
+    if isinstance(reply, ErrorReply):
+        return Unseen(reply.text)
+    entries = reply if isinstance(reply, tuple) else ()
+    listing = [dict(zip(entry[::2], entry[1::2], strict=True)) for entry in entries]
+    return {
+        library[b"library_name"]: library[b"library_code"]
+        for library in listing
+        if library[b"library_name"] != POSITION
+    }
+
+
+def copy(source: Link, target: Link) -> None:
+    """Load all libraries of a server into another one; those of the same name are replaced.
+
+    Raises:
+        RefusedError: The target refuses one.
+    """
+    code_by_name = libraries(source)
+    if not isinstance(code_by_name, Unseen):
+        ask(target, (("FUNCTION", "LOAD", "REPLACE", code) for code in code_by_name.values()))
+
+
+def refuse_unloadable(source: Link, target: Link) -> None:
+    """Load each library of a server into another one, and remove it in the same transaction.
+
+    Raises:
+        MigrateError: `migrate.not_suited`: one cannot be loaded there.
+    """
+    code_by_name = libraries(source)
+    for name, code in () if isinstance(code_by_name, Unseen) else code_by_name.items():
+        renamed = code.replace(b"name=" + name, b"name=" + TRIAL, 1)
+        load, delete = ("FUNCTION", "LOAD", renamed), ("FUNCTION", "DELETE", TRIAL)
+        *queued, executed = target.call_all([("MULTI",), load, delete, ("EXEC",)])
+        results = (*queued, *(executed if isinstance(executed, tuple) else (executed,)))
+        refused = next((result.text for result in results if isinstance(result, ErrorReply)), "")
+        if refused:
+            raise MigrateError(
+                "migrate.not_suited",
+                f"the target cannot load the functions of the library {name.decode()}",
+                why=refused,
+                do="change that library, or function delete    on the source if nobody calls it",
+            )

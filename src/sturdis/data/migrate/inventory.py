@@ -1,0 +1,136 @@
+"""Scans a server for data that another release or product may be unable to hold."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask, steps
+from sturdis.data.migrate import copying
+from sturdis.data.migrate.compatibility import Inventory, OtherKeys
+from sturdis.data.migrate.observed import Observed
+from sturdis.model import replies, servers
+from sturdis.model.replies import ErrorReply, count, text, texts
+from sturdis.text.units import printable
+
+FIRST_WITH_MORE = (7, 4)
+"""First Redis with more than the six classic types: expiring fields, later vector sets, arrays."""
+
+QUIET_KEYS = 20_000
+"""Number of keys to scan before progress messages begin."""
+
+REPLICATED_AS_OLDER = frozenset(
+    {"blmpop", "bzmpop", "delex", "delifeq", "hgetdel", "lmpop", "zmpop"}
+)
+"""Commands that reach a replica as DEL, HDEL, LPOP and the like, which every release knows."""
+
+
+def modules(link: Link) -> Mapping[str, int]:
+    """Return the version of each loaded module, by INFO: providers often deny MODULE LIST."""
+    lines = re.findall(r"(?m)^module:(\S+)", text(link.call("INFO", "modules")))
+    return {module["name"]: replies.number(module, "ver") for module in map(replies.parts, lines)}
+
+
+def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
+    """Scan the type of every key. Skipped if the server can only have the six classic types.
+
+    Raises:
+        RefusedError: The user may not run a command.
+    """
+    is_dragonfly = servers.is_dragonfly(seen.info)
+    # Dragonfly's INFO does not count such hashes, and Redis' counts them still after HPERSIST.
+    may_expire = is_dragonfly or replies.fields_expire(seen.info)
+    is_new = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
+    if not (is_new or may_expire or seen.modules.keys() - {"lua"}):
+        return Inventory(fields_expire=False)
+    expiring, encoded = None, False
+    counts, examples, read, idempotent = Counter[str](), dict[str, bytes](), 0, 0
+    for kinds in _types(link):
+        counts.update(kinds.values())
+        examples |= {kind: key for key, kind in kinds.items()}
+        hashes = _of_type(kinds, "hash")
+        if may_expire and expiring is None:
+            expiring = _hash_with_expiry(link, hashes)
+        if is_new and not is_dragonfly:
+            encodings = [] if encoded else [("OBJECT", "ENCODING", key) for key in hashes]
+            encoded = encoded or b"listpackex" in link.call_all(encodings)
+            idempotent += _count_idempotent(link, _of_type(kinds, "stream"))
+        read += len(kinds)
+        if read > QUIET_KEYS:
+            tell(f"the types of {read:,} keys are checked")
+    other_keys = (
+        OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
+        for kind in sorted(counts.keys() - {*copying.FIRST, "none"})
+    )
+    example = printable((expiring or b"").decode(errors="replace"))
+    return Inventory(tuple(other_keys), expiring is not None, encoded, idempotent, example)
+
+
+def fields_expire(link: Link, seen: Observed) -> bool:
+    """Return whether any hash field has an expiry. This needs a scan only on Dragonfly."""
+    if servers.is_dragonfly(seen.info):
+        return bool(take(link, seen).fields_expire)
+    return replies.fields_expire(seen.info)
+
+
+def _types(link: Link) -> Iterator[Mapping[bytes, str]]:
+    """Yield batches of keys with their types, while their database is selected."""
+    for db in keyspace.databases(link):
+        with keyspace.selected(link, db):
+            for keys in steps(link, at_once=copying.AT_ONCE):
+                kinds = ask(link, (("TYPE", key) for key in keys))
+                yield dict(zip(keys, map(text, kinds), strict=True))
+
+
+def _of_type(kinds: Mapping[bytes, str], wanted: str) -> list[bytes]:
+    return [key for key, kind in kinds.items() if kind == wanted]
+
+
+def _hash_with_expiry(link: Link, hashes: Sequence[bytes]) -> bytes | None:
+    """Return the first of `hashes` in which a field expires."""
+    fields = zip(hashes, ask(link, (("HKEYS", key) for key in hashes)), strict=True)
+    filled = {key: names for key, names in fields if isinstance(names, tuple) and names}
+    commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in filled.items()]
+    for key, reply in zip(filled, link.call_all(commands), strict=True):
+        if isinstance(reply, tuple) and any(count(seconds) >= 0 for seconds in reply):
+            return key
+    return None
+
+
+def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
+    infos = link.call_all([("XINFO", "STREAM", key) for key in streams])
+    return sum(count(copying.fields_of(stream).get("iids-tracked")) > 0 for stream in infos)
+
+
+def unknown_writes(link: Link, other: Link) -> dict[str, int]:
+    """Return the call counts of write commands run on `link` that `other` does not know.
+
+    Empty if either denies INFO or COMMAND.
+    """
+    stats = replies.parse(text(link.call("INFO", "commandstats")))
+    calls = {
+        name.removeprefix("cmdstat_"): replies.number(replies.parts(value), "calls")
+        for name, value in stats.items()
+        if name.startswith("cmdstat_")
+    }
+    names = [
+        name for name, call_count in calls.items() if call_count and name not in REPLICATED_AS_OLDER
+    ]
+    commands = [("COMMAND", "INFO", name) for name in names]
+    own_infos, other_infos = link.call_all(commands), other.call_all(commands)
+    return {
+        name: calls[name]
+        for name, own_info, other_info in zip(names, own_infos, other_infos, strict=True)
+        if other_info == (None,) and "write" in _flags(own_info)
+    }
+
+
+def _flags(reply: replies.Reply) -> Sequence[str]:
+    entry = reply[0] if isinstance(reply, tuple) and reply else None
+    return texts(entry[2]) if isinstance(entry, tuple) else ()
+
+
+def count_databases(link: Link, needed: int) -> int:
+    """Return how many of the first `needed` databases a server has; CONFIG may be denied."""
+    selected = link.call_all([*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)])
+    return 1 + sum(not isinstance(reply, ErrorReply) for reply in selected[:-1])

@@ -1,0 +1,281 @@
+"""A snapshot of a server's INFO and migration marker, and its role derived from them."""
+
+import re
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from sturdis.data.migrate.plan import Note, Role, Standing
+from sturdis.model import replies, servers
+from sturdis.model.servers import Product, Release
+
+NOWHERE = ("127.0.0.1", 0)
+"""The REPLICAOF address that "closes" a server: makes it read-only while it keeps its data.
+
+Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
+"""
+
+FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
+"""First releases in which a single field of a hash can expire."""
+
+BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
+"""Built-in features that are listed as modules, and store nothing outside of keys."""
+
+BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
+BUNDLED_SINCE = 80_000
+"""The modules of Redis 8, and their first version there. Unused, they add nothing to an RDB."""
+
+MOST_OF_BACKLOG = 0.75
+"""Share of the backlog within which a partial resync is expected to work.
+
+The rest is headroom for writes that arrive before the replica has connected.
+"""
+
+
+class Observed(Struct, frozen=True):
+    """A server at one moment."""
+
+    place: tuple[str, int]
+    """The host and port at which the other server of the migration reaches this one."""
+    usual_place: tuple[str, int]
+    """Its host and port before the relay of `--forward` took that port over."""
+    info: Mapping[str, str]
+    """The fields of INFO."""
+    note: Note | None = None
+    has_functions: bool = False
+    added: int = 0
+    """How many jobs were ever added to its queues, if that was counted."""
+    is_pod: bool = False
+    """Whether it runs in a cluster, which may restart it at any time."""
+    modules: Mapping[str, int] = {}
+    """The version of each loaded module."""
+    has_search_data: bool = False
+    """Whether its search module may have indexes, which are stored outside of keys."""
+    has_expiry_encoding: bool = False
+    """Whether hashes were found that are encoded for expiring fields."""
+    is_watched: bool = False
+    """Whether it is the new server and is monitored by known sentinels."""
+    emulates_cluster: bool = False
+    """Whether it reports cluster mode, and yet is one server with all keys."""
+    trial_keys: int = 0
+    """How many keys the trial job of a killed run has left; only counted on a small server."""
+
+    @property
+    def is_cluster_node(self) -> bool:
+        """Whether the server is a real Redis Cluster node, with only the keys of its hash slots."""
+        return self.info.get("cluster_enabled") == "1" and not self.emulates_cluster
+
+    @property
+    def is_master(self) -> bool:
+        """Whether it replicates no server, and so accepts writes."""
+        return self.info.get("role") == "master"
+
+    @property
+    def run_id(self) -> str:
+        """Identifies the server process: `run_id`, or the replication ID on Dragonfly."""
+        return self.info.get("run_id") or f"{self.is_master}:{self.info.get('master_replid')}"
+
+    @property
+    def product(self) -> str:
+        """The product and version for display. For Dragonfly, `release` is the emulated Redis."""
+        return servers.other_product(self.info) or str(self.release)
+
+    @property
+    def expires_fields(self) -> bool:
+        """Whether the server supports a TTL on single hash fields."""
+        return self.release.version[:2] >= FIELDS_EXPIRE[self.release.product]
+
+    @property
+    def failed_writes(self) -> int:
+        """Number of replicated commands that failed here. A replica skips them and continues."""
+        return replies.number(self.info, "unexpected_error_replies")
+
+    @property
+    def key_counts(self) -> Mapping[int, int]:
+        """The number of keys of each database that has some."""
+        # Redis 8 also has fields such as db0_distrib_strings_sizes; Dragonfly lists an empty db0
+        counts = {
+            int(name[2:]): replies.number(replies.parts(text), "keys")
+            for name, text in self.info.items()
+            if re.fullmatch(r"db\d+", name)
+        }
+        return {db: keys for db, keys in counts.items() if keys}
+
+    @property
+    def highest_database(self) -> int:
+        """The number of the last database with keys."""
+        return max(self.key_counts, default=0)
+
+    @property
+    def release(self) -> Release:
+        """The server's product and version."""
+        product, version = servers.told(self.info)
+        numbers = [int(part) for part in version.split(".") if part.isdigit()]
+        major, minor, patch = (*numbers, 0, 0, 0)[:3]
+        return Release(product, (major, minor, patch))
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no functions, and no keys except those of `migrate` itself."""
+        own_keys = self.trial_keys if self.note is None else 1
+        return not self.has_functions and self.key_counts in ({}, {0: own_keys})
+
+    @property
+    def written(self) -> int:
+        """The server's replication offset, in bytes."""
+        return replies.number(self.info, "master_repl_offset")
+
+    @property
+    def place_in_history(self) -> str:
+        """Its replication id and offset, which change with every write and every restart."""
+        return f"{self.info.get('master_replid')}:{self.written}"
+
+    @property
+    def replicas(self) -> tuple[Mapping[str, str], ...]:
+        """The fields of each `slaveN` line of INFO."""
+        count = replies.number(self.info, "connected_slaves")
+        return tuple(replies.parts(self.info.get(f"slave{at}", "")) for at in range(count))
+
+    def count_replicas_at(self, offset: int) -> int:
+        """Count the replicas that have acknowledged `offset`, except archivers (port 0)."""
+        return sum(
+            replica.get("state") == "online"
+            and replica.get("port") != "0"
+            and replies.number(replica, "offset") >= offset
+            for replica in self.replicas
+        )
+
+    def replica(self, follower: "Observed") -> Mapping[str, str] | None:
+        """Return the INFO fields of a replica, matched by port; None if it is not connected.
+
+        In Kubernetes all replicas may have the same port and appear with their node's address. If
+        several match, one that is not yet online is returned, so a sync is never reported too
+        early.
+        """
+        ports = {follower.info.get("tcp_port"), str(follower.place[1])}
+        matches = (replica for replica in self.replicas if replica.get("port") in ports)
+        return min(matches, key=lambda replica: replica.get("state") == "online", default=None)
+
+
+def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> Standing:
+    """Return a server's role and options in the migration, relative to the other server.
+
+    Args:
+        server: The server.
+        other: The other one.
+        may_follow: Whether either may replicate the other, as far as their releases allow it.
+    """
+    role = role_of(server, other)
+    return Standing(
+        role,
+        server.note,
+        is_empty=server.is_empty,
+        can_load=may_follow and can_load(server, other),
+        is_synced=role is Role.FOLLOWER and _is_synced(server, other),
+        can_resume=may_follow and can_resume(server, other),
+        can_replace=role is Role.CLOSED and can_replace(server, other),
+        may_overwrite=not may_follow,
+        is_open=role is Role.CLOSED and server.is_master,
+        added=server.added,
+    )
+
+
+def can_load(server: Observed, other: Observed) -> bool:
+    """Return whether `server` can load the RDB that `other` sends in a full sync.
+
+    Each product has a format of its own for hashes whose fields expire.
+    """
+    if servers.is_dragonfly(other.info) or other.is_watched or lacking_modules(server, other):
+        return False
+    is_alike = server.release.product == other.release.product and server.expires_fields
+    has_format = other.has_expiry_encoding or replies.fields_expire(other.info)
+    if has_format and (not is_alike or servers.is_dragonfly(server.info)):
+        return False
+    return servers.can_follow(server.release, other.release, relaxed=True)
+
+
+def lacking_modules(server: Observed, other: Observed) -> list[str]:
+    """Return the other's modules that a server lacks, and that may write to every RDB.
+
+    A replica exits when it finds data of a module that it does not have.
+    """
+    unused = BUNDLED_MODULES - ({"search"} if other.has_search_data else set())
+    return sorted(
+        name
+        for name, version in other.modules.items()
+        if name not in {*server.modules, *BUILT_IN_MODULES}
+        and not (name in unused and version >= BUNDLED_SINCE)
+    )
+
+
+def has_dropped_writes(server: Observed, other: Observed) -> bool:
+    """Return whether commands replicated from `other` have failed since the last clean sync."""
+    before = None if other.note is None else other.note.failed_writes
+    return before is not None and server.failed_writes > before
+
+
+def role_of(server: Observed, other: Observed) -> Role:
+    """Return a server's replication role relative to the other server."""
+    if server.is_master:
+        return Role.CLOSED if server.note is not None and server.note.is_left else Role.PRIMARY
+    master = server.info.get("master_host", ""), replies.number(server.info, "master_port")
+    if master == NOWHERE:
+        return Role.CLOSED
+    return Role.FOLLOWER if master in {other.place, other.usual_place} else Role.FOREIGN
+
+
+def _is_synced(follower: Observed, leader: Observed) -> bool:
+    """Return whether a follower has completed its full sync.
+
+    Its own INFO is not enough: Dragonfly reports `up` before it has received a key. The marker must
+    have arrived, and the leader must list the replica as online.
+    """
+    replica = leader.replica(follower)
+    return (
+        follower.info.get("master_link_status") == "up"
+        and follower.info.get("master_sync_in_progress") == "0"
+        and follower.note is not None
+        and follower.note == leader.note
+        and replica is not None
+        and replica.get("state") == "online"
+    )
+
+
+def received(follower: Observed, leader: Observed) -> int:
+    """Return the replication offset that a follower has applied.
+
+    Redis and Valkey report it themselves, without delay. For Dragonfly it is read from the leader,
+    which learns it once a second.
+    """
+    if "dragonfly_version" not in follower.info:
+        return replies.number(follower.info, "slave_repl_offset")
+    replica = leader.replica(follower) or {}
+    return replies.number(replica, "offset")
+
+
+def can_resume(server: Observed, other: Observed) -> bool:
+    """Return whether `server` can follow `other` by a partial resync, which deletes nothing.
+
+    That implies that all its data came from the other's history, with no writes of its own since.
+    """
+    history, offset = server.info.get("master_replid"), server.written
+    if server.is_empty or other.info.get("repl_backlog_active") != "1":
+        return False
+    if other.is_watched or has_dropped_writes(server, other):
+        return False
+    shared = history == other.info.get("master_replid") or (
+        history == other.info.get("master_replid2")
+        and offset < replies.number(other.info, "second_repl_offset")
+    )
+    first = replies.number(other.info, "repl_backlog_first_byte_offset")
+    max_lag = replies.number(other.info, "repl_backlog_size") * MOST_OF_BACKLOG
+    return shared and first <= offset + 1 and 0 <= other.written - offset <= max_lag
+
+
+def can_replace(server: Observed, other: Observed) -> bool:
+    """Return whether a server holds only a stale copy, and has memory to load the new one too."""
+    limit = replies.number(server.info, "maxmemory")
+    room = limit or replies.number(server.info, "total_system_memory")
+    needed = sum(replies.number(side.info, "used_memory") for side in (server, other))
+    is_old = other.note is not None and other.note.closed_at == server.place_in_history
+    return is_old and needed < room

@@ -1,0 +1,91 @@
+"""Finds the server behind the Service that clients in a cluster use."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from sturdis.access.kubernetes import owners
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate import services
+from sturdis.errors import ClusterError
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import POD, Manifest, Ref
+
+
+class OldServer:
+    """The pod that a Service leads clients to, or led them to before the move.
+
+    Raises:
+        ClusterError: There is no such Service or pod, or it may not be read.
+    """
+
+    def __init__(self, cluster: Cluster, address: Address, namespace: str) -> None:
+        self._cluster = cluster
+        self.service = services.ref_of_host(address.host, namespace)
+        self.keeper = services.keeper_ref(self.service)
+        service, keeper = self.look()
+        self.before = services.former(service, keeper)
+        port = self.before.port(address.port)
+        if port is None or not self.before.selector:
+            raise self._not_found(
+                f"{self.service} leads to no pod at port {address.port}",
+                "it has no selector" if port else "it has no such port",
+            )
+        labels = self.before.selector if keeper is None else keeper["spec"]["selector"]
+        pods = [
+            pod for pod in cluster.list(POD, self.service.namespace, labels=labels) if _runs(pod)
+        ]
+        if len(pods) > 1:
+            pods = [pod for pod in pods if self._is_master(pod, port, address)]
+        if len(pods) != 1:
+            raise self._not_found(
+                f"{self.service} leads to {len(pods) or 'no'} servers that accept writes",
+                "a move needs one, and not more",
+            )
+        self.pod = pods[0]
+        self.port = services.container_port(port, self.pod)
+
+    def look(self) -> tuple[Manifest, Manifest | None]:
+        """Return the clients' Service, and the old server's `-before-move` Service if it exists."""
+        service, keeper = self._cluster.get(self.service), self._cluster.get(self.keeper)
+        if service is None:
+            raise self._not_found(
+                f"{self.service} does not exist in namespace {self.service.namespace}",
+                "--from must be the address that clients in the cluster use",
+            )
+        if keeper is not None and not owners.is_ours(keeper):
+            raise ClusterError(
+                "cluster.foreign",
+                f"{self.keeper} exists already",
+                why="a move needs a Service of that name for the old server",
+                do="rename or remove it, and run the same command again",
+            )
+        return service, keeper
+
+    def _is_master(self, pod: Manifest, port: Mapping[str, object], address: Address) -> bool:
+        number = services.container_port(port, pod)
+        with (
+            PortForward(self._cluster, ref_of_pod(pod), number) as forward,
+            Link(client.admitted(replace(address, path=forward.path))) as link,
+        ):
+            fields = client.info(link, "replication")
+        return not isinstance(fields, Unseen) and fields.get("role") == "master"
+
+    def _not_found(self, what: str, why: str) -> ClusterError:
+        get = self._cluster.commands.kubectl(
+            "get", "services,endpoints", namespace=self.service.namespace
+        )
+        return ClusterError("cluster.not_found", what, why=why, do=f"{get}    shows what is there")
+
+
+def ref_of_pod(pod: Manifest) -> Ref:
+    """Return the reference to a pod."""
+    return Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
+
+
+def _runs(pod: Manifest) -> bool:
+    status = pod.get("status") or {}
+    return status.get("phase") == "Running" and "deletionTimestamp" not in pod["metadata"]

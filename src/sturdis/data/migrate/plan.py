@@ -1,0 +1,423 @@
+"""Decides the next step of a migration from the observed state of both servers.
+
+A migration keeps no state outside the servers: only their roles, and a marker key (the note) in the
+data of both. So after any crash, the next run can continue or roll back.
+
+At most one server accepts writes at any time. The current master is closed (made read-only) before
+the other is promoted, and clients are sent there only once its marker says so.
+
+    source     target
+    primary    empty        not begun
+    primary    follower     the target receives all that is written
+    closed     follower     for a moment nobody accepts writes
+    closed     primary      moved; the way back is open
+    follower   primary      on the way back, and so on with the sides changed
+    primary    closed       taken back
+
+If the target cannot load the source's RDB, keys are copied instead, once the source is closed.
+"""
+
+from collections.abc import Mapping
+from enum import Enum
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.errors import MigrateError
+from sturdis.model import formats
+from sturdis.model.commands import PLAIN
+from sturdis.text.invocation import sturdis
+
+AT_OLD, AT_NEW = "typed at the old server itself", "typed at the new server itself"
+"""Phrases in error advice that say on which server to run a Redis command.
+
+On Kubernetes, `cluster.py` replaces them with a command that reaches that server's pod.
+The old address is unsafe there: it may lead to the new server, with the only copy of new writes.
+"""
+
+
+class Goal(Enum):
+    """The end state that the user asks for."""
+
+    MOVE = "move"
+    ABORT = "abort"
+    """Roll back: the source accepts writes again, and gets everything written since."""
+    CONFIRM = "confirm"
+    """The move is final: there is no way back any more."""
+
+
+class Side(Enum):
+    """One of the two servers."""
+
+    SOURCE = "source"
+    TARGET = "target"
+
+    @property
+    def other(self) -> "Side":
+        """The other server."""
+        return Side.TARGET if self is Side.SOURCE else Side.SOURCE
+
+
+class Role(Enum):
+    """A server's replication role in a migration."""
+
+    PRIMARY = "accepts writes"
+    FOLLOWER = "replicates the other server"
+    CLOSED = "refuses writes"
+    FOREIGN = "replicates a third server"
+
+
+class Note(Struct, frozen=True):
+    """The migration marker: a key that replication carries from one server to the other."""
+
+    move: str
+    """The migration's id, the same on both servers."""
+    source: str
+    target: str
+    """The addresses, without logins."""
+    begun: int
+    """Unix time in seconds."""
+    turn: int = 0
+    """How many times clients have been switched. A closed server keeps its last value."""
+    writer: Side = Side.SOURCE
+    """The server that clients were sent to by the latest switch."""
+    left: int = 0
+    """The other server's total of jobs ever added, at the time clients left it."""
+    closed_at: str = ""
+    """Replication id and offset at which the other server was closed; empty if it was not."""
+    copying: bool = False
+    """Whether keys are still being copied to the server that has this note."""
+    is_left: bool = False
+    """Marks a server as closed that cannot be made read-only, such as a managed one."""
+    spare_port: int = 0
+    """Where the old server listens while its address is forwarded; 0: it is not."""
+    settings: Mapping[str, str] = {}
+    """Settings of the target before the move."""
+    format: int = formats.FIRST
+    failed_writes: int | None = None
+    """The other server's `unexpected_error_replies` when it was last known to be complete."""
+    unknown_writes: Mapping[str, int] = {}
+    """Call counts, at the switch, of the new server's write commands that the old one lacks."""
+
+    def command(self, option: str) -> str:
+        """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""
+        return PLAIN.sturdis("migrate", "--from", self.source, "--to", self.target, option)
+
+
+class Standing(Struct, frozen=True):
+    """One server's role in the migration, and what it is able to do next."""
+
+    role: Role
+    note: Note | None = None
+    is_empty: bool = False
+    """Whether it has no data other than a marker."""
+    can_load: bool = True
+    """Whether it can replicate the other server."""
+    is_synced: bool = False
+    """For a follower: whether its full sync is complete and it is streaming."""
+    can_resume: bool = False
+    """Whether it can follow the other server by a partial resync, which deletes nothing."""
+    can_replace: bool = False
+    """Whether it holds only a stale, unmodified copy, and has the memory to load a new one too."""
+    is_open: bool = False
+    """Whether it still accepts writes though clients have left it, since it cannot refuse them."""
+    added: int = 0
+    """How many jobs were ever added to its queues."""
+    may_overwrite: bool = False
+    """Whether the user passed `--copy`, which allows overwriting a stale copy."""
+
+
+class Pair(Struct, frozen=True):
+    """Both servers at one moment, and what this run has done with their clients."""
+
+    source: Standing
+    target: Standing
+    held: bool = False
+    """Whether this run has paused the clients."""
+    sent_to: Side | None = None
+    """The server to which this run has sent the clients, if any."""
+
+    def of(self, side: Side) -> Standing:
+        """Return the server on a side."""
+        return self.source if side is Side.SOURCE else self.target
+
+    @property
+    def is_one_move(self) -> bool:
+        """Whether both servers have the marker of the same migration."""
+        source, target = self.source.note, self.target.note
+        return source is not None and target is not None and source.move == target.move
+
+    @property
+    def writer(self) -> Side:
+        """The server with the clients' latest writes, regardless of its current role."""
+        target = self.target.note
+        emptied = self.source.is_empty and self.source.note is None
+        emptied = emptied and self.target.role is Role.PRIMARY
+        if target is None or not (self.is_one_move or emptied):
+            return Side.SOURCE
+        source = self.source.note
+        return source.writer if source is not None and source.turn > target.turn else target.writer
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether the source lost its marker after the switch, yet has data and accepts writes."""
+        target = self.target
+        has_switched = target.note is not None and target.note.writer is Side.TARGET
+        accepting = target.role is self.source.role is Role.PRIMARY
+        return has_switched and accepting and self.source.note is None and not self.source.is_empty
+
+    @property
+    def has_turned(self) -> bool:
+        """Whether clients were ever sent to the other server."""
+        note = self.of(self.writer).note
+        return note is not None and note.turn > 0
+
+    @property
+    def strays(self) -> int:
+        """How many jobs were added to the former master after clients had left it.
+
+        That can happen if it restarted and forgot that it was closed. The result is 0 once it has
+        the current master's latest marker, since it has then been resynced.
+        """
+        note, old = self.of(self.writer).note, self.of(self.writer.other)
+        if note is None or old.note is None or old.note.turn >= note.turn or not self.is_one_move:
+            return 0
+        return max(0, old.added - note.left)
+
+
+class Act(Enum):
+    """The kinds of step in a migration."""
+
+    NOTE = "note the move"
+    FOLLOW = "replicate"
+    RECEIVE = "note that keys will be copied to it"
+    COPY = "copy all keys"
+    SYNC = "wait for all data"
+    HOLD = "hold writes"
+    CLOSE = "refuse writes"
+    PROMOTE = "accept writes"
+    SETTLE = "raise job ids"
+    RELEASE = "let clients go on"
+    FORGET = "remove the note"
+
+
+class Step(Struct, frozen=True):
+    """One change of one server."""
+
+    act: Act
+    on: Side
+
+
+def next_step(goal: Goal, seen: Pair) -> Step | None:
+    """Return the next step towards a goal; None: it is reached.
+
+    Raises:
+        MigrateError: `migrate.unclear`, `migrate.not_empty`, `migrate.not_moved` or
+            `migrate.not_suited`.
+    """
+    for side in Side:
+        if seen.of(side).role is Role.FOREIGN:
+            raise _unclear(f"the {side.value} replicates a third server")
+        if seen.of(side).role is Role.FOLLOWER and seen.of(side.other).note is None:
+            raise _replica_of_others(side)
+    if seen.has_forgotten:
+        raise _forgotten()
+    if goal is Goal.CONFIRM:
+        return _confirm(seen)
+    return _hand_over(seen, Side.TARGET if goal is Goal.MOVE else Side.SOURCE)
+
+
+def is_reached(goal: Goal, seen: Pair) -> bool:
+    """Return whether both servers are in the goal's state, assuming clients have been switched.
+
+    Raises:
+        MigrateError: As for `next_step`.
+    """
+    to = Side.SOURCE if goal is Goal.ABORT else Side.TARGET
+    return next_step(goal, replace(seen, sent_to=to)) is None
+
+
+def _hand_over(pair: Pair, to: Side) -> Step | None:
+    """Return the next step towards making `to` the only server that accepts writes."""
+    match pair.of(to).role, pair.of(to.other).role:
+        case Role.PRIMARY, Role.CLOSED:
+            return _finish(pair, to)
+        case Role.PRIMARY, Role.PRIMARY:
+            return _choose(pair, to)
+        case Role.PRIMARY, Role.FOLLOWER if to is pair.writer:
+            return Step(Act.CLOSE, to.other)
+        case Role.FOLLOWER, Role.PRIMARY:
+            return _take_over(pair, to)
+        case (Role.FOLLOWER, Role.CLOSED) | (Role.CLOSED, Role.FOLLOWER):
+            return Step(Act.PROMOTE, to)
+        case Role.CLOSED, Role.PRIMARY:
+            return _follow(pair, to)
+    raise _unclear("neither server accepts writes")
+
+
+def _choose(pair: Pair, to: Side) -> Step | None:
+    """Return the next step when both are masters: before a migration, or after a restart."""
+    note = pair.of(to).note
+    receives = note is not None and note.copying
+    if pair.is_one_move and (to is pair.writer or (pair.has_turned and not receives)):
+        return Step(Act.CLOSE, pair.writer.other)
+    return _finish(pair, to) if to is pair.writer else _follow(pair, to)
+
+
+def _take_over(pair: Pair, to: Side) -> Step:
+    """Return the next step of a follower that is to accept writes."""
+    if not pair.of(to).is_synced:
+        return Step(Act.SYNC, to)
+    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
+
+
+def _finish(pair: Pair, to: Side) -> Step | None:
+    """Return the next step once `to` is the only server that accepts writes."""
+    note = pair.of(to).note
+    if note is None and to is Side.TARGET:
+        raise _emptied() if pair.target.is_empty else _confirmed(pair)
+    if note is not None and note.copying:
+        if pair.of(to.other).is_open and not pair.of(to).is_empty:
+            raise _copied_in_part(note)
+        return Step(Act.COPY, to)
+    if note is not None and note.writer is not to:
+        return Step(Act.SETTLE, to)
+    if pair.held or pair.sent_to is not to:
+        return Step(Act.RELEASE, to)
+    return Step(Act.FORGET, to) if note is not None and to is Side.SOURCE else None
+
+
+def _follow(pair: Pair, to: Side) -> Step:
+    """Return the next step to get the data to `to`, refusing to delete data only it has."""
+    follower = pair.of(to)
+    if to is Side.SOURCE and pair.target.note is None:
+        raise _emptied() if pair.target.is_empty else _confirmed(pair)
+    if pair.writer is to and not follower.can_resume:
+        return Step(Act.PROMOTE, to)  # clients have never left it
+    reloads = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
+    replaces = follower.can_replace and reloads and to is not pair.writer
+    if not (follower.is_empty or follower.can_resume or replaces):
+        raise _not_empty(pair, to)
+    if pair.writer is Side.SOURCE and pair.source.note is None:
+        return Step(Act.NOTE, Side.SOURCE)
+    if follower.can_load or follower.can_resume:
+        return Step(Act.FOLLOW, to)
+    if not (pair.is_one_move and follower.note is not None and follower.note.copying):
+        return Step(Act.RECEIVE, to)
+    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
+
+
+def _confirm(pair: Pair) -> Step | None:
+    source, target = pair.source, pair.target
+    if (source.role, target.role, target.note) == (Role.CLOSED, Role.PRIMARY, None):
+        return None
+    if not (pair.is_one_move and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
+        raise MigrateError(
+            "migrate.not_moved",
+            "there is no finished move to confirm",
+            why="clients were not sent to the target yet, or were sent back",
+            do=f"{sturdis()} migrate --from ADDRESS --to ADDRESS    begins a move, or continues it",
+        )
+    if source.role is not Role.CLOSED:
+        return Step(Act.CLOSE, Side.SOURCE)
+    return Step(Act.FORGET, Side.TARGET)
+
+
+def _confirmed(pair: Pair) -> MigrateError:
+    to = "another server" if pair.source.note is None else pair.source.note.target
+    return MigrateError(
+        "migrate.unclear",
+        "the source refuses writes, and there is no move to continue",
+        why=f"it was moved to {to}, and that was confirmed",
+        do=f"{sturdis()} migrate --from NEW --to EMPTY    moves the jobs from where they are now",
+    )
+
+
+def _emptied() -> MigrateError:
+    return MigrateError(
+        "migrate.unclear",
+        "the old server refuses writes, and the new one is empty",
+        why="the new server has lost its data; the old one has what it had when clients left it",
+        do="bring the new server's data back; or, if jobs since then may be lost, let the old one "
+        f"accept writes: replicaof no one, {AT_OLD}",
+    )
+
+
+def _forgotten() -> MigrateError:
+    return MigrateError(
+        "migrate.unclear",
+        "both servers accept writes, and it is not clear which one has the newest jobs",
+        why="the old server was emptied, or written to, since clients were sent to the new one",
+        do=f"{sturdis()} queues ADDRESS    shows the jobs of each; empty neither before you know",
+    )
+
+
+def _replica_of_others(side: Side) -> MigrateError:
+    return MigrateError(
+        "migrate.not_suited",
+        f"the {side.value} already replicates the {side.other.value}, and not for a move",
+        why="a move, or its end, would part them",
+        do="name another server with --to, an empty one; nothing was changed",
+    )
+
+
+def _copied_in_part(note: Note) -> MigrateError:
+    return MigrateError(
+        "migrate.not_empty",
+        "the target has a part of the keys, from a copy that was interrupted",
+        why="the source cannot refuse writes: some of them may have changed or ended there since",
+        do=f"{note.command('--abort')}    ends this attempt; then empty the "
+        f"target (replicaof no one, flushall, function flush, {AT_NEW}), and begin again",
+    )
+
+
+def _not_empty(pair: Pair, side: Side) -> MigrateError:
+    if side is Side.SOURCE:
+        return _not_replaced(pair)
+    old_note = pair.target.note
+    if old_note is not None and pair.source.is_empty:
+        return _forgotten()
+    return MigrateError(
+        "migrate.not_empty",
+        "the target is not empty",
+        why="a move would delete what it has" if old_note is None
+        else f"it has what a move from {old_note.source} to {old_note.target} left there",
+        do="name an empty server; or, if nothing on the target is needed, empty it yourself: "
+        f"replicaof no one, flushall, function flush, {AT_NEW}",
+    )  # fmt: skip
+
+
+def _not_replaced(pair: Pair) -> MigrateError:
+    """Return the error for a rollback that would have to delete the old server's data."""
+    note = pair.target.note
+    confirm = note.command("--confirm") if note else PLAIN.sturdis("migrate", "--confirm")
+    move = PLAIN.sturdis(
+        "migrate", "--from", "NEW" if note is None else note.target, "--to", "EMPTY"
+    )
+    if note is not None and pair.source.can_replace:
+        return MigrateError(
+            "migrate.not_empty",
+            "the way back needs the old server to be empty",
+            why="it cannot replicate the new server, so keys must be copied; it has only what it "
+            "had when clients left it",
+            do=f"{note.command('--abort')} --copy    deletes that old copy, and copies all keys "
+            f"once clients are stopped; or {confirm}, then {move}, which deletes nothing",
+        )
+    return MigrateError(
+        "migrate.not_empty",
+        "the way back needs the old server to be empty",
+        why="whether it was written to since clients left it is not known, or it lacks the memory "
+        "to load everything beside what it has",
+        do=f"{confirm}, then {move}    moves the jobs to an empty server of the old release, and "
+        "deletes nothing; or, if nothing on the old server is needed, empty it yourself (replicaof "
+        f"no one, flushall, function flush, {AT_OLD}), and run the same command again",
+    )
+
+
+def _unclear(why: str) -> MigrateError:
+    return MigrateError(
+        "migrate.unclear",
+        "the two servers are in no state of a move",
+        why=why,
+        do="info replication    on both shows whom they follow; undo what others changed there",
+    )

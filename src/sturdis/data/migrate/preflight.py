@@ -1,0 +1,328 @@
+"""Preflight checks of a migration: reasons to refuse it, and warnings."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.access.redis import backlog
+from sturdis.data.migrate import compatibility, observed
+from sturdis.data.migrate.compatibility import Inventory, Transfer
+from sturdis.data.migrate.observed import Observed
+from sturdis.errors import MigrateError
+from sturdis.model import replies, servers
+from sturdis.model.address import LOOPBACK
+from sturdis.model.bullmq import releases
+from sturdis.model.bullmq.queues import QueueSnapshot
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import Unseen
+from sturdis.model.providers import Provider
+from sturdis.model.servers import DATABASES
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import human_bytes, listed
+
+ROOM = 1.1
+"""Target memory required per byte used on the source, as other releases encode differently."""
+
+OLDEST_SOURCE = (6, 2, 0)
+"""First Redis that can pause writes alone (CLIENT PAUSE WRITE)."""
+
+WATCHING = (
+    "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
+    "slowlog",
+)  # fmt: skip
+"""Last commands that mark a connection as monitoring only: exporters, probes, redis-cli."""
+
+BEGINNING = ("auth", "client", "hello", "info")
+"""Handshake commands of client libraries.
+
+A connection that has been idle since its handshake belongs to an application that has not sent
+anything yet, such as a FlowProducer.
+"""
+
+APPEND_FSYNC = ("no", "everysec", "always")
+"""Values of appendfsync, the safest last."""
+
+SENTINEL = "sentinel-"
+"""Prefix of the connection names that sentinels use."""
+
+WITHOUT_DATA = ("M", "S", "O")
+"""CLIENT LIST flags of masters, replicas and MONITOR."""
+
+
+class Client(Struct, frozen=True):
+    """A client that may add or take jobs."""
+
+    address: str
+    name: str
+
+
+class Survey(Struct, frozen=True):
+    """Facts about both servers and the source's clients, collected before a migration."""
+
+    source: Observed
+    target: Observed
+    queues: tuple[QueueSnapshot, ...] = ()
+    clients: tuple[Client, ...] = ()
+    databases: int = DATABASES
+    """How many databases the target has."""
+    asked_to_copy: bool = False
+    watched: tuple[str, ...] = ()
+    """Which of the servers a Sentinel watches: `source`, `target`."""
+    saving: tuple[Mapping[str, str], Mapping[str, str]] = ({}, {})
+    """The settings `save` and `appendfsync` of source and target, where they may be read."""
+    unknown_users: tuple[str, ...] = ()
+    """Users of the source that the target does not have."""
+    libraries: Mapping[bytes, bytes] | Unseen = {}
+    """The functions of the source."""
+    inventory: Inventory = Inventory()
+    """The scan of the source's keys; only taken before a migration begins."""
+    replicas: tuple[int, int] = (0, 0)
+    """How many replicas of the target are up, and how many its sentinels know."""
+    provider: Provider | None = None
+    """The managed service that runs the target, if any."""
+
+    @property
+    def transfer(self) -> Transfer:
+        """The transfer from source to target, for the compatibility checks."""
+        return Transfer(
+            self.source, self.target, self.copies, self.inventory, self.databases, self.libraries
+        )
+
+    @property
+    def copies(self) -> bool:
+        """Whether keys are copied, not replicated: on request, or as the RDBs are incompatible."""
+        return self.asked_to_copy or not observed.can_load(self.target, self.source)
+
+    @property
+    def jobs(self) -> int:
+        """How many jobs the source has."""
+        return sum(sum(snapshot.counts.values()) for snapshot in self.queues)
+
+    @property
+    def used(self) -> int:
+        """Bytes of memory that the source uses."""
+        return replies.number(self.source.info, "used_memory")
+
+
+UNLISTED = "unknown"
+"""The address of a client that the server counts, but refuses to list."""
+
+
+def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
+    """Return the clients in the reply to CLIENT LIST that may add or take jobs."""
+    job_clients = []
+    lines = listed_clients.splitlines()
+    connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
+    data_ports = {
+        _port(connection) for connection in connections if connection.get("name") == own_name
+    }
+    for fields in connections:
+        # Dragonfly names no last command. Its operator and its metrics use another port, or HTTP.
+        is_elsewhere = "cmd" not in fields and data_ports and _port(fields) not in data_ports
+        if (
+            fields.get("name") != own_name
+            and not (is_elsewhere or "http" in fields)
+            and not fields.get("name", "").startswith(SENTINEL)
+            and not _only_watches(fields)
+            and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
+        ):
+            job_clients.append(Client(fields.get("addr", ""), fields.get("name", "")))
+    return tuple(job_clients)
+
+
+def _port(fields: Mapping[str, str]) -> str:
+    return fields.get("laddr", "").rpartition(":")[2]
+
+
+def _only_watches(fields: Mapping[str, str]) -> bool:
+    command = fields.get("cmd", "").partition("|")[0].lower()
+    age, idle = (replies.number(fields, name) for name in ("age", "idle"))
+    has_only_begun = command in BEGINNING and idle > 0 and age - idle <= 1
+    is_ours = fields.get("name") == replies.CLIENT_NAME
+    return command in WATCHING and (is_ours or not has_only_begun)
+
+
+def is_watched(listed_clients: str) -> bool:
+    """Return whether a Sentinel is among the clients in the reply to CLIENT LIST."""
+    return f" name={SENTINEL}" in listed_clients
+
+
+def refuse_unsuited(survey: Survey) -> None:
+    """Refuse a move that would fail, or leave less than there was.
+
+    Raises:
+        MigrateError: `migrate.not_suited`, with all reasons.
+    """
+    if objections := tuple(_objections(survey)):
+        raise MigrateError(
+            "migrate.not_suited",
+            "these servers do not suit a move; nothing was changed",
+            why="\n".join(why for why, _do in objections),
+            do="\n".join(do for _why, do in objections),
+        )
+
+
+def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
+    """Yield each reason to refuse the migration, with a remedy."""
+    source, target = survey.source, survey.target
+    if source.is_cluster_node or target.is_cluster_node:
+        yield "a server in cluster mode cannot follow another", "name servers without cluster mode"
+    is_local = [server.place[0] in LOOPBACK for server in (source, target)]
+    if is_local[0] != is_local[1] and not survey.copies:
+        yield (
+            "one address is that of this machine, where the other server would look for itself",
+            "name both servers by addresses at which they reach each other",
+        )
+    for name in survey.watched:
+        if survey.asked_to_copy if name == "source" else target.is_watched:
+            continue  # its role stays, or its sentinels are suspended
+        by_sentinel = "name one of its sentinels with --to, so that they can be told of the move"
+        yield (
+            f"a Sentinel watches the {name}: it would promote a replica when the roles change",
+            "add --copy, which leaves its role alone" if name == "source" else by_sentinel,
+        )
+    if source.release.version < OLDEST_SOURCE:
+        yield f"{source.release} is too old for a move", "update it to Redis 6.2 first, where it is"
+    if target.release.too_old:
+        yield f"{target.release} is too old to move to", "name a target with Redis 7.0 or newer"
+    if survey.replicas[1] and not survey.replicas[0]:
+        yield (
+            "all replicas of the target are down",
+            f"start them; {sturdis()} doctor shows what is wrong",
+        )
+    if not survey.copies and (shortfall := backlog.shortfall(source.info)):
+        yield (
+            f"the source has too little free memory for a replica: {shortfall.why}",
+            f"on the source, {shortfall.fix}; or add --copy",
+        )
+    yield from _lesser_target(survey)
+    yield from compatibility.objections(survey.transfer)
+
+
+def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
+    """Yield objections if the target evicts keys, is less durable, or is too small."""
+    source, target, provider = survey.source.info, survey.target.info, survey.provider
+    policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
+    if policy not in {"noeviction", ""}:
+        yield (
+            f"the target would delete jobs when its memory is full: maxmemory-policy is {policy}",
+            provider.no_eviction
+            if provider
+            else "set maxmemory-policy noeviction in the target's configuration",
+        )
+    loses_aof = source.get("aof_enabled") == "1" and target.get("aof_enabled") != "1"
+    can_have_aof = provider.persistence == "file" if provider else not servers.is_dragonfly(target)
+    if loses_aof and can_have_aof:  # otherwise it is a warning
+        yield (
+            "the target has no append-only file: a crash would lose jobs that the source keeps",
+            provider.durability if provider else "set appendonly yes in the target's configuration",
+        )
+    yield from _saves_less(survey)
+    room = limit or replies.number(target, "total_system_memory")
+    if room and survey.used * ROOM > room:
+        yield (
+            f"the source uses {human_bytes(survey.used)}, and the target has {human_bytes(room)}",
+            "give the target more memory",
+        )
+
+
+def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
+    """Yield objections if the target's persistence settings are weaker than the source's."""
+    before, after = survey.saving
+    has_file = [server.info.get("aof_enabled") == "1" for server in (survey.source, survey.target)]
+    if before.get("save") and after.get("save") == "" and not any(has_file):
+        yield (
+            "the source has snapshots, and the target keeps nothing: a restart would lose all jobs",
+            "set appendonly yes in the target's configuration",
+        )
+    policies = [settings.get("appendfsync", "") for settings in (before, after)]
+    if all(has_file) and {*policies} <= {*APPEND_FSYNC}:
+        source_safety, target_safety = map(APPEND_FSYNC.index, policies)
+        if target_safety < source_safety:
+            wanted = policies[0]
+            yield (
+                f"the source has appendfsync {wanted}: a power cut would lose more on the target",
+                f"set appendfsync {wanted} in the target's configuration",
+            )
+
+
+def warnings(survey: Survey) -> Iterator[str]:
+    """Yield warnings about side effects of the migration, during it and afterwards."""
+    limits = [replies.number(server.info, "maxmemory") for server in (survey.source, survey.target)]
+    if 0 < limits[1] < limits[0]:
+        source_limit, target_limit = map(human_bytes, limits)
+        yield f"the target may use {target_limit} of memory, and the source {source_limit}"
+    if replica_count := len(survey.source.replicas):
+        yield f"the source has {replica_count} replicas; they stay with it, and need a new master"
+    if survey.unknown_users:
+        yield (
+            f"the target lacks {listed(survey.unknown_users, 5)}, who may log in to the source:"
+            " users are not moved; create them there before clients use it"
+        )
+    yield from compatibility.warnings(survey.transfer)
+    yield from _target_warnings(survey)
+    has_functions = not (survey.source.release.too_old or servers.is_dragonfly(survey.source.info))
+    if survey.copies and has_functions and isinstance(survey.libraries, Unseen):
+        yield (
+            f"whether the source has functions cannot be seen: {survey.libraries.reason};"
+            " if it has some, they are not copied"
+        )
+    affected: dict[str, list[str]] = {}
+    for snapshot in survey.queues:
+        for defect in releases.defects(snapshot.release, by_sentinels=False):
+            text = f"with BullMQ {snapshot.release}, {defect.what} ({defect.reference})"
+            affected.setdefault(text, []).append(str(snapshot.queue))
+    for text, queues in affected.items():
+        yield f"{text}: restart the workers of {listed(queues, 3)} after the move"
+    if not survey.source.info.get("config_file"):
+        event = (
+            "its pod was replaced; --abort would then need an empty server"
+            if survey.source.is_pod
+            else "a restart: do not start it again"
+        )
+        yield f"the source has no configuration file, and would accept writes again after {event}"
+
+
+def _target_warnings(survey: Survey) -> Iterator[str]:
+    source, target = survey.source, survey.target
+    if servers.is_dragonfly(target.info):
+        yield "Dragonfly has no append-only file: a crash loses all jobs since its last snapshot"
+        if not survey.copies:
+            yield "if an operator runs it, add --copy: the operator would end the replication"
+    provider, has_aof = survey.provider, source.info.get("aof_enabled") == "1"
+    if has_aof and provider and provider.persistence == "replicas":
+        yield (
+            f"{provider.name} has no append-only file, so only a replica keeps jobs when a node "
+            f"fails; if there is none, {provider.durability}"
+        )
+    up, known = survey.replicas
+    if up < known:
+        yield f"{known - up} of the target's {known} replicas are down, and are not waited for"
+    if survey.copies or target.is_watched or servers.is_dragonfly(target.info):
+        yield "the way back copies all keys, while clients are stopped"
+    elif source.release.version[:2] < target.release.version[:2]:
+        yield (
+            f"once clients use commands that {source.product} lacks, the way back copies all keys, "
+            "and is refused for data that it cannot hold"
+        )
+
+
+def connected(address: str, found: Sequence[Client]) -> MigrateError:
+    """Return the error that clients have not left the source in time."""
+    if found[0].address == UNLISTED:
+        return MigrateError(
+            "migrate.clients",
+            f"{len(found)} clients still use {address}",
+            why="INFO counts them, and the server refuses CLIENT LIST",
+            do="stop them, and run the same command again. If only the provider's own are left, "
+            f"move the jobs with `{sturdis()} queues export` and `{sturdis()} queues restore`",
+        )
+    shown = listed([client.address for client in found], 5)
+    return MigrateError(
+        "migrate.clients",
+        f"{len(found)} clients still use {address}",
+        why=f"they are connected from {shown}; no client was disturbed, and the target goes on "
+        "replicating",
+        do=f"{PLAIN.sturdis('cli', '--target', address, 'client', 'list')}    shows them; stop "
+        "them, and run the same command again",
+    )

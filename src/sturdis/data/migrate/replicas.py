@@ -1,0 +1,54 @@
+"""Waits for replicas and sentinels when the new server is a Sentinel deployment."""
+
+import threading
+import time
+from collections.abc import Callable
+
+from sturdis.data.migrate.server import MovingServer
+from sturdis.errors import MigrateError
+
+SILENT_SECONDS = 60.0
+"""Longest wait without progress."""
+
+POLL_SECONDS = 0.1
+SENTINEL_POLL_SECONDS = 0.5
+
+
+def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], None]) -> None:
+    """Wait until `replicas` replicas have acknowledged the server's current offset.
+
+    Raises:
+        MigrateError: `migrate.not_synced`.
+    """
+    offset, since, pause = server.look().written, time.monotonic(), threading.Event()
+    while (ready := (observation := server.look()).count_replicas_at(offset)) < replicas:
+        stage = f"{ready} of {replicas} replicas of {server} have all data"
+        tell(stage)
+        if any(replica.get("state") != "online" for replica in observation.replicas):
+            since = time.monotonic()  # the server's own repl-timeout limits a transfer
+        if time.monotonic() - since > SILENT_SECONDS:
+            raise MigrateError(
+                "migrate.not_synced",
+                f"the move is not complete: {stage}",
+                why="a failover could promote a replica that lacks jobs",
+                do="read the logs of the replicas, then run the same command again",
+            )
+        pause.wait(POLL_SECONDS)
+
+
+def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str], None]) -> None:
+    """Re-enable Sentinel failover, which was suspended while the group's master replicated.
+
+    Raises:
+        MigrateError: A sentinel cannot be configured.
+    """
+    group = new.sentinels
+    if group is None or not new.look().is_master or not group.is_suspended():
+        return
+    new.restore_access(old)
+    new.remember_role()
+    deadline, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
+    while group.would_fail_over() and time.monotonic() < deadline:
+        tell("the sentinels learn that the move has ended")
+        pause.wait(SENTINEL_POLL_SECONDS)
+    group.resume()

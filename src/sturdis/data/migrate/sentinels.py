@@ -1,0 +1,119 @@
+"""The sentinels of the new server, which must not fail over while it replicates the old one.
+
+docs/decisions/migrate.md#into-a-sentinel-deployment.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from sturdis.access.redis import client, sentinels
+from sturdis.access.redis.client import Link
+from sturdis.errors import MigrateError, SturdisError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.replies import ErrorReply, Reply
+
+DOWN_AFTER = "down-after-milliseconds"
+
+SUSPENDED_MS = 1_000_000_000
+"""Added to `DOWN_AFTER` to suspend failovers for 11 days.
+
+Subtracting it restores the setting, so no state is lost if a run is killed.
+"""
+
+HARMLESS_MS = 5_000
+"""How long a sentinel may have seen the master as a replica for failover to be safe to resume.
+
+A sentinel polls the role every 10 s, and marks a master as down after 20 s as a replica. Within
+this limit it polls again in time.
+"""
+
+
+@dataclass(frozen=True)
+class SentinelGroup:
+    """All sentinels of one master. Each method raises `MigrateError` if one of them fails."""
+
+    master_name: str
+    addresses: Mapping[str, Address]
+    """Each sentinel's address with credentials, by its name in messages."""
+
+    def require_control(self) -> None:
+        """Refuse unless each sentinel answers and may be configured; change nothing."""
+        for name in self.addresses:
+            self._set(name, self._down_after(name))
+
+    def suspend(self) -> None:
+        """Keep the sentinels from promoting a replica."""
+        for name in self.addresses:
+            if (down_after := self._down_after(name)) < SUSPENDED_MS:
+                self._set(name, down_after + SUSPENDED_MS)
+
+    def resume(self) -> None:
+        """Re-enable failover on every sentinel, even if some of them cannot be configured."""
+        failures = []
+        for name in self.addresses:
+            try:
+                if (down_after := self._down_after(name)) > SUSPENDED_MS:
+                    self._set(name, down_after - SUSPENDED_MS)
+            except MigrateError as error:
+                failures.append(error)
+        if failures:
+            first = failures[0]
+            first.do = "it may not fail over until you run the same command again, once it answers"
+            raise first
+
+    def is_suspended(self) -> bool:
+        """Return whether failover is suspended on any reachable sentinel."""
+        masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
+        return any(replies.number(master, DOWN_AFTER) > SUSPENDED_MS for master in masters)
+
+    def would_fail_over(self) -> bool:
+        """Return whether resuming would fail over, as the master was too long seen as replica."""
+        masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
+        return any(
+            master.get("role-reported") == "slave"
+            and replies.number(master, "role-reported-time") > HARMLESS_MS
+            for master in masters
+        )
+
+    def count_replicas(self) -> tuple[int, int]:
+        """Return how many replicas are up, and how many the sentinels know."""
+        counts = [(0, 0)]
+        for reply in self._answers("REPLICAS"):
+            known = [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
+            counts.append((sum("s_down" not in replica["flags"] for replica in known), len(known)))
+        return max(counts)
+
+    def _answers(self, subcommand: str) -> list[Reply]:
+        answers = []
+        for name in self.addresses:
+            with suppress(MigrateError):
+                answers.append(self._call(name, subcommand))
+        return answers
+
+    def _down_after(self, name: str) -> int:
+        return replies.number(sentinels.fields(self._call(name, "MASTER")), DOWN_AFTER)
+
+    def _set(self, name: str, milliseconds: int) -> None:
+        self._call(name, "SET", DOWN_AFTER, milliseconds)
+
+    def _call(self, name: str, subcommand: str, *words: str | int) -> Reply:
+        try:
+            with Link(client.admitted(self.addresses[name])) as link:
+                reply = link.call("SENTINEL", subcommand, self.master_name, *words)
+        except SturdisError as error:
+            raise _uncontrolled(name, error.why) from error
+        if isinstance(reply, ErrorReply):
+            raise _uncontrolled(name, reply.text)
+        return reply
+
+
+def _uncontrolled(name: str, why: str) -> MigrateError:
+    return MigrateError(
+        "migrate.not_suited",
+        f"the sentinel {name} cannot be configured for the move",
+        why=why,
+        do="run the same command again when it answers, as a user that may run SENTINEL SET; or "
+        "add --copy, which changes no role",
+    )

@@ -1,0 +1,430 @@
+"""One of the two servers of a move, and the commands that change it."""
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.access.redis import fallbacks
+from sturdis.access.redis.client import Link, info
+from sturdis.access.redis.dragonfly import emulates_cluster
+from sturdis.data.migrate import functions, inventory, observed, preflight, trial_job
+from sturdis.data.migrate.compatibility import Inventory
+from sturdis.data.migrate.observed import NOWHERE, Observed
+from sturdis.data.migrate.plan import Note
+from sturdis.errors import MigrateError, TargetError
+from sturdis.model import formats, servers
+from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply, Reply, number, text, texts
+
+if TYPE_CHECKING:
+    from sturdis.data.migrate.sentinels import SentinelGroup
+
+NOTE_KEY = "sturdis:migrate"
+"""Key of the migration marker, in database 0."""
+
+CLIENT_NAME = "sturdis-migrate"
+"""Name of our connections, by which a second run finds the first."""
+
+REST_SECONDS = 5.0
+"""Seconds for which a finished run's connection may linger behind a port forward."""
+
+POLL_SECONDS = 0.2
+
+REJOIN_SECONDS = 60.0
+"""Longest wait until the replicas of a promoted server have connected again."""
+
+REJOIN_POLL_SECONDS = 0.01
+
+BACKLOG = 64 << 20
+"""The target's largest replication backlog in bytes, for a rollback: about 40,000 jobs."""
+
+SETTINGS = {"repl-backlog-size": str(BACKLOG), "repl-backlog-ttl": "0"}
+"""Settings of the target for the time of a move."""
+
+KEEPS_OLD = {"repl-diskless-load": "swapdb"}
+"""Makes a replica keep its data until a full sync has loaded completely."""
+
+SERVES = "replica-serve-stale-data"
+"""Whether a replica answers reads while it has no master, as a closed server must."""
+
+RELAXED = "rdb-version-check"
+"""A setting of Valkey 9 that lets it load the format of Redis 7.4 and 8.0."""
+
+
+class Route(Struct, frozen=True):
+    """How a server in a cluster is reached."""
+
+    socket: str
+    """Path of the local Unix socket that is forwarded to the server's pod."""
+    place: tuple[str, int]
+    """The host and port at which the other server reaches this one inside the cluster."""
+    name: str
+    """The host name to verify in the server's certificate, if it uses TLS."""
+
+
+class MovingServer(AbstractContextManager["MovingServer"]):
+    """A connection to one of the servers, with the commands of a move.
+
+    Args:
+        address: Its address; the other server must reach it there too, unless there is a route.
+        port: Its current port if the relay has taken over the usual one; otherwise 0.
+        route: How it is reached in a cluster; None: it is not in one.
+
+    Raises:
+        TargetError: It cannot be reached, or does not answer as Redis; so do all methods.
+        AccessError: The server refuses the login.
+    """
+
+    def __init__(self, address: Address, port: int = 0, route: Route | None = None) -> None:
+        self.usual = address.with_db(0)
+        self.port = port or address.port
+        self._route = route
+        self._rest_seconds = 0.0 if route is None else REST_SECONDS
+        self.link = Link(self.address)
+        self._access_before: Mapping[str, str] = {}
+        self._modules: Mapping[str, int] | None = None
+        self._inventory: Inventory | None = None
+        self.sentinels: SentinelGroup | None = None
+        """The sentinels that monitor it; only set for the new server."""
+
+    def __exit__(self, *_error: object) -> None:
+        self.link.close()
+
+    def __str__(self) -> str:
+        return str(self.usual)
+
+    @property
+    def address(self) -> Address:
+        """The address at which Sturdis currently reaches this server."""
+        if self._route is not None:
+            return replace(self.usual, host=self._route.name, path=self._route.socket)
+        return replace(self.usual, port=self.port)
+
+    def look(self) -> Observed:
+        """Return a snapshot of the server's INFO, marker and modules.
+
+        Raises:
+            FormatError: `format.newer`: a newer Sturdis is moving it.
+        """
+        fields = info(self.link)
+        if isinstance(fields, Unseen):
+            raise self._refused("INFO", fields.reason)
+        note = self.link.call("GET", NOTE_KEY)
+        if isinstance(note, bytes):
+            formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", note)
+        usual = self._place(fields)
+        place = usual if self.port == self.usual.port else (usual[0], self.port)
+        if self._modules is None and fields.get("loading") != "1":
+            self._modules = inventory.modules(self.link)
+        observation = Observed(
+            place,
+            usual,
+            fields,
+            _read(note),
+            is_pod=self._route is not None,
+            modules=self._modules or {},
+            has_search_data=self._has_search_data(),
+            has_expiry_encoding=bool(self._inventory and self._inventory.has_expiry_encoding),
+            is_watched=self.sentinels is not None,
+            emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.link),
+        )
+        if observation.note is None and 0 < observation.key_counts.get(0, 0) <= len(trial_job.KEYS):
+            observation = msgspec.structs.replace(
+                observation, trial_keys=trial_job.count_left(self.link)
+            )
+        if not observation.is_empty:
+            return observation
+        libraries = functions.libraries(self.link)  # following another server deletes them
+        return msgspec.structs.replace(
+            observation, has_functions=not isinstance(libraries, Unseen) and bool(libraries)
+        )
+
+    def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
+        """Scan the keys for incompatible data. The result is cached, and `look` uses it."""
+        if self._inventory is None:
+            self._inventory = inventory.take(self.link, self.look(), tell)
+        return self._inventory
+
+    def _has_search_data(self) -> bool:
+        return "search" in (self._modules or {}) and self.link.call("FT._LIST") != ()
+
+    def order(self, *words: str | int) -> Reply:
+        """Send a command, and return its reply.
+
+        Raises:
+            TargetError: `target.not_allowed`: the server refuses it.
+        """
+        reply = self.link.call(*words)
+        if isinstance(reply, ErrorReply):
+            raise self._refused(" ".join(map(str, words[:2])), reply.text)
+        return reply
+
+    def list_clients(self) -> str:
+        """Return CLIENT LIST. If it is refused, return a placeholder line per client in INFO."""
+        reply = self.link.call("CLIENT", "LIST")
+        if not isinstance(reply, ErrorReply):
+            return text(reply)
+        if not reply.withheld or (other_count := fallbacks.other_connections(self.link)) is None:
+            raise self._refused("CLIENT LIST", reply.text)
+        return f"addr={preflight.UNLISTED} cmd=unknown\n" * other_count
+
+    def users(self) -> frozenset[str]:
+        """Return the names of all users; none if they may not be seen."""
+        return frozenset(texts(self.link.call("ACL", "USERS")))
+
+    def refuse_second_run(self) -> None:
+        """Refuse if another run is connected; of two that begin at once, at least one sees it.
+
+        Raises:
+            MigrateError: `migrate.running`.
+        """
+        if fallbacks.lacks_command(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
+            return  # another run then counts as a client, which this one waits for
+        deadline, pause = time.monotonic() + self._rest_seconds, threading.Event()
+        while len(runs := self._runs()) > 1:
+            if time.monotonic() >= deadline:
+                where = next(word for word in runs[0].split() if word.startswith("addr="))
+                raise MigrateError(
+                    "migrate.running",
+                    f"another run is moving data to or from {self}",
+                    why=f"it is connected from {where.removeprefix('addr=')}",
+                    do="wait for it, or end it with Ctrl-C; then run the same command again",
+                )
+            pause.wait(POLL_SECONDS)
+
+    def _runs(self) -> list[str]:
+        """Return the CLIENT LIST lines of all `sturdis migrate` processes, including this one."""
+        return [
+            line for line in self.list_clients().splitlines() if f" name={CLIENT_NAME} " in line
+        ]
+
+    def require_rights(self, *, replicates: bool) -> None:
+        """Check permissions by running the migration's commands as no-ops, on a master.
+
+        Raises:
+            TargetError: `target.not_allowed`.
+            MigrateError: `migrate.not_suited`.
+        """
+        self.order("EVAL" if self.look().release.too_old else "EVAL_RO", "return 1", 1, NOTE_KEY)
+        if self.settings(SERVES).get(SERVES) == "no":
+            raise MigrateError(
+                "migrate.not_suited",
+                f"{self} would answer no reads once it is closed",
+                why=f"{SERVES} is no",
+                do=f"config set {SERVES} yes    there, until the move is confirmed",
+            )
+        if not replicates:
+            return
+        if self.sentinels is not None:
+            self.sentinels.require_control()
+        self.order("REPLICAOF", "NO", "ONE")
+        self.order("CLIENT", "PAUSE", 0, "WRITE")
+        for name, value in self.settings(*SETTINGS).items():
+            self.order("CONFIG", "SET", name, value)
+
+    def access(self) -> dict[str, str]:
+        """Return the settings with which a replica reaches this server."""
+        return {
+            "masteruser": self.usual.username or "",
+            "masterauth": self.usual.password or "",
+            "tls-replication": "no" if self.usual.tls is None else "yes",
+        }
+
+    def restore_access(self, other: "MovingServer") -> None:
+        """Reset the credentials for replicating from `other`, even if an earlier run set them."""
+        if self._access_before:
+            self.configure(self._access_before)
+            self._access_before = {}
+            return
+        access, own_access = other.access(), self.access()
+        del access["tls-replication"]
+        if self.settings(*access) == access:
+            # After a failover it replicates a server of its own group, which has the same login.
+            self.configure({name: own_access[name] if self.sentinels else "" for name in access})
+
+    def follow(self, other: "MovingServer") -> None:
+        """Replicate the other server, if that deletes nothing that only this one has.
+
+        An old copy is kept until everything new is loaded.
+
+        Raises:
+            MigrateError: `migrate.not_empty`.
+        """
+        access, leader, observation = other.access(), other.look(), self.look()
+        if observed.can_replace(observation, leader):
+            access |= KEEPS_OLD
+        self._access_before = self.settings(*access)
+        self.configure(access)
+        if not servers.can_follow(observation.release, leader.release):
+            self.configure({RELAXED: "relaxed"})
+        observation = self.look()
+        follows = observed.can_resume(observation, leader) or observed.can_replace(
+            observation, leader
+        )
+        if not (observation.is_empty or follows):
+            raise self._got_data("to replicate another server")
+        if self.sentinels is not None:
+            self.sentinels.suspend()
+        self.order("REPLICAOF", *leader.place)
+
+    def close(self) -> None:
+        """Make the server read-only, keeping all its data.
+
+        That is impossible on a managed server, on Dragonfly, and where sentinels would restore the
+        role. There the marker only records that clients have left.
+        """
+        observation = self.look()
+        note = observation.note
+        stays_master = observation.is_watched or servers.is_dragonfly(observation.info)
+        if stays_master or (note is not None and preflight.is_watched(self.list_clients())):
+            self._stop_replicating(observation)
+            if (note := self.look().note) is not None:
+                self.write_note(msgspec.structs.replace(note, is_left=True))
+            return
+        reply = self.link.call("REPLICAOF", *NOWHERE)
+        if isinstance(reply, ErrorReply):
+            if note is None or not reply.withheld:
+                raise self._refused("REPLICAOF", reply.text)
+            self.write_note(msgspec.structs.replace(note, is_left=True))
+            return
+        if self.look().info.get("slave_read_only") != "1":
+            self.order("REPLICAOF", "NO", "ONE")
+            raise self._refused("to refuse writes", "replica-read-only is no")
+
+    def promote(self) -> None:
+        """Accept writes from now on."""
+        observation = self.look()
+        self._stop_replicating(observation)
+        if observation.note is not None and observation.note.is_left:
+            self.write_note(msgspec.structs.replace(observation.note, is_left=False))
+
+    def _stop_replicating(self, observation: Observed) -> None:
+        """Become a master, and wait for the replicas that `min-replicas-to-write` requires."""
+        if observation.is_master:
+            return
+        self.order("REPLICAOF", "NO", "ONE")
+        needed = number(self.settings("min-replicas-to-write"), "min-replicas-to-write")
+        deadline, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
+        while needed and observation.is_watched and time.monotonic() < deadline:
+            if number(self.look().info, "min_slaves_good_slaves") >= needed:
+                return
+            pause.wait(REJOIN_POLL_SECONDS)
+
+    def discard_old_copy(self, other: "MovingServer") -> None:
+        """Delete all data, provided that it is only a stale copy of the other server's.
+
+        Raises:
+            MigrateError: `migrate.not_empty`.
+        """
+        if not observed.can_replace(self.look(), other.look()):
+            raise self._got_data("to copy another server")
+        self.promote()
+        self.order("FLUSHALL", "ASYNC")
+        self.link.call("FUNCTION", "FLUSH")  # unknown to Redis 6.2
+
+    def _got_data(self, what: str) -> MigrateError:
+        return MigrateError(
+            "migrate.not_empty",
+            f"{self} got data just now",
+            why=f"{what} would delete it",
+            do="find out who writes to it; then run the same command again",
+        )
+
+    def pause_and_cut_clients(self, seconds: float, grace: float) -> None:
+        """Pause writes for at most `seconds`, and disconnect all clients.
+
+        All commands are paused during the grace period, so that clients can read the replies
+        already sent: a lost reply means a job added twice. The write pause and CLIENT KILL are
+        pipelined, so they run first afterwards; docs/decisions/migrate.md#cut.
+        """
+        kill = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        write = ("CLIENT", "PAUSE", int(seconds * 1000), "WRITE")
+        replies = self.link.call_all([("CLIENT", "PAUSE", int(grace * 1000), "ALL"), write, kill])
+        for reply in replies:
+            if isinstance(reply, ErrorReply):
+                raise self._refused("CLIENT PAUSE or KILL", reply.text)
+
+    def resume(self) -> None:
+        """End a pause, if there is one."""
+        self.link.call("CLIENT", "UNPAUSE")
+
+    def cut_clients(self) -> None:
+        """Close the connections of all clients except this one, if the server allows it."""
+        reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly knows no TYPE
+            clients = preflight.clients(self.list_clients(), CLIENT_NAME)
+            self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
+
+    def write_note(self, note: Note | None) -> None:
+        """Write the migration marker, or delete it if `note` is None."""
+        if note is None:
+            self.order("DEL", NOTE_KEY)
+        else:
+            self.order("SET", NOTE_KEY, msgspec.json.encode(note).decode())
+
+    def settings(self, *names: str) -> dict[str, str]:
+        """Return the values of the named settings, omitting those that the server lacks."""
+        values = {}
+        for name in names:
+            reply = self.link.call("CONFIG", "GET", name)
+            if isinstance(reply, tuple) and len(reply) > 1:
+                values[name] = text(reply[1])
+        return values
+
+    def configure(self, settings: Mapping[str, str]) -> None:
+        """Change settings until the server is restarted."""
+        for name, value in settings.items():
+            if self.settings(name).get(name, value) != value:
+                self.order("CONFIG", "SET", name, value)
+
+    def hosts(self) -> list[str]:
+        """Return the local addresses that the server listens on."""
+        bound = self.settings("bind").get("bind", "").split() or ["*", "-::*"]
+        everywhere = {"*": "0.0.0.0", "::*": "::"}  # noqa: S104  as it does
+        hosts = [everywhere.get(host.lstrip("-"), host.lstrip("-")) for host in bound]
+        return [host for host in hosts if ":" not in host or socket.has_dualstack_ipv6()]
+
+    def move_aside(self, port: int) -> None:
+        """Move the server to another port. Existing connections stay open."""
+        if self.port != port:
+            self.order("CONFIG", "SET", "port", port)
+            self.port = port
+
+    def move_back(self) -> None:
+        """Listen on the usual port again."""
+        self.move_aside(self.usual.port)
+
+    def remember_role(self) -> bool:
+        """Write the role to the server's configuration file; return whether it has one."""
+        return not isinstance(self.link.call("CONFIG", "REWRITE"), ErrorReply)
+
+    def _place(self, fields: Mapping[str, str]) -> tuple[str, int]:
+        if self._route is not None:
+            return self._route.place
+        if self.address.path:
+            return "127.0.0.1", int(fields.get("tcp_port", "0"))
+        return self.usual.host, self.usual.port
+
+    def _refused(self, what: str, why: str) -> TargetError:
+        return TargetError(
+            "target.not_allowed",
+            f"{self} refuses {what}",
+            why=why,
+            do="move with a user that may run it, redis://USER@HOST:PORT; or, if the server is"
+            " managed and nobody may, add --copy",
+        )
+
+
+def _read(reply: Reply) -> Note | None:
+    try:
+        return msgspec.json.decode(reply, type=Note) if isinstance(reply, bytes) else None
+    except msgspec.MsgspecError:
+        return None

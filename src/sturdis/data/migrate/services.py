@@ -1,0 +1,221 @@
+"""The two Services of a migration in Kubernetes: the clients' own, and the keeper.
+
+The keeper is created for the migration. It keeps pointing at the old server while clients are
+redirected, and records the original selector and ports of the clients' Service. So a later run can
+find the old server and roll back.
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct
+
+from sturdis.access.kubernetes import owners
+from sturdis.errors import ClusterError, UsageError
+from sturdis.model import formats
+from sturdis.model.manifests import LAST_APPLIED, SERVICE, Manifest, Ref, selects
+from sturdis.model.render import metadata
+from sturdis.text.units import listed
+
+SUFFIX = "-before-move"
+"""Name suffix of the keeper Service."""
+
+LONGEST = 63
+"""Characters that the name of a Service may have."""
+
+FORMER = "sturdis/former-service"
+"""Annotation on the keeper: the original selector and ports of the clients' Service, as JSON."""
+
+COMPONENT = "move"
+
+CLOSED = 1
+"""A port on which nothing listens, so that connections are refused at once.
+
+A Service without endpoints refuses only some, because the kernel rate-limits its rejections.
+"""
+
+POD_NAME = "statefulset.kubernetes.io/pod-name"
+"""Label by which a StatefulSet's pods differ."""
+
+
+def ref_of_host(host: str, namespace: str) -> Ref:
+    """Return the Service that a host's name stands for: NAME[.NAMESPACE[.svc[.DOMAIN]]].
+
+    Args:
+        host: The name, as clients in the cluster use it.
+        namespace: The default for a name that has no namespace.
+
+    Raises:
+        UsageError: `usage.address`: it can be no Service's.
+    """
+    name, *rest = host.split(".")
+    if len(rest) > 1 and rest[1] != "svc":
+        raise UsageError(
+            "usage.address",
+            f"{host} is not the name of a Service",
+            why="with --context, --from is the address that clients in that cluster use",
+            do="--from redis://SERVICE.NAMESPACE:PORT",
+        )
+    return Ref(SERVICE, name, rest[0] if rest else namespace)
+
+
+def keeper_ref(service: Ref) -> Ref:
+    """Return the reference to the keeper Service that belongs to the clients' Service."""
+    name = service.name[: LONGEST - len(SUFFIX)].rstrip("-")
+    return Ref(SERVICE, f"{name}{SUFFIX}", service.namespace)
+
+
+class Former(Struct, frozen=True):
+    """The routing of the clients' Service: its selector and ports."""
+
+    selector: Mapping[str, str]
+    ports: Sequence[Mapping[str, Any]]
+
+    def port(self, number: int) -> Mapping[str, Any] | None:
+        """Return the Service's entry in `ports` with this port number; None if there is none."""
+        return next((port for port in self.ports if port["port"] == number), None)
+
+
+def former(service: Manifest, keeper: Manifest | None) -> Former:
+    """Return the original routing of the clients' Service, from the keeper if that exists.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    annotations = (keeper or {"metadata": {}})["metadata"].get("annotations") or {}
+    if keeper is not None and FORMER in annotations:
+        name = f"the annotation {FORMER} of the Service {keeper['metadata']['name']}"
+        formats.require_readable(name, annotations[FORMER])
+    spec = json.loads(annotations[FORMER]) if FORMER in annotations else service["spec"]
+    return Former(spec.get("selector") or {}, spec.get("ports") or ())
+
+
+def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
+    """Return the keeper Service, which routes to the old server's pod even if it is not ready.
+
+    Args:
+        service: The clients' Service.
+        before: How that one leads to the old server.
+        pod: The old server's pod.
+        port: The server's port in it.
+    """
+    ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
+    pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
+    original = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
+    return SERVICE.manifest(
+        metadata={
+            "name": ref.name,
+            "namespace": ref.namespace,
+            "labels": {metadata.MANAGED_BY: metadata.MANAGER, metadata.COMPONENT: COMPONENT},
+            "annotations": {FORMER: json.dumps(original, sort_keys=True)},
+        },
+        spec={
+            "type": "ClusterIP",
+            "publishNotReadyAddresses": True,
+            "selector": {**before.selector, **pod_label},
+            "ports": [{"name": "redis", "protocol": "TCP", "port": port, "targetPort": port}],
+        },
+    )
+
+
+def led_to(before: Former, selector: Mapping[str, str], port: int, target: str | int) -> Former:
+    """Return the routing that points the clients' Service at the new server.
+
+    Args:
+        before: How it leads to the old one.
+        selector: The labels of the new server's pod.
+        port: The port that clients use.
+        target: The new server's port, or `CLOSED`.
+    """
+    ports = [
+        {**entry, "targetPort": target} if entry["port"] == port else entry
+        for entry in before.ports
+    ]
+    return Former(selector, ports)
+
+
+def change(service: Manifest, wanted: Former) -> Manifest | None:
+    """Return the merge patch that gives a Service the wanted routing; None if it has it."""
+    spec = service["spec"]
+    current = Former(spec.get("selector") or {}, spec.get("ports") or ())
+    if current == wanted:
+        return None
+    removed = dict.fromkeys(current.selector.keys() - wanted.selector.keys())
+    return {
+        "metadata": {"uid": service["metadata"]["uid"]},
+        "spec": {"selector": {**removed, **wanted.selector}, "ports": list(wanted.ports)},
+    }
+
+
+def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
+    """Return the number of the pod's port that a Service's port leads to; 0: there is none."""
+    target = port.get("targetPort") or port["port"]
+    if isinstance(target, int):
+        return target
+    numbers = (
+        int(declared["containerPort"])
+        for container in pod["spec"]["containers"]
+        for declared in container.get("ports") or ()
+        if declared.get("name") == target
+    )
+    return next(numbers, 0)
+
+
+def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
+    """Refuse `--forward` if the clients' Service cannot be repointed at the new server.
+
+    Raises:
+        ClusterError: `cluster.foreign`.
+    """
+    why = ""
+    if ref.namespace != new.namespace:
+        why = f"it is in namespace {ref.namespace}, and leads only to pods there"
+    elif not service["spec"].get("selector"):
+        why = "it has no selector: its endpoints are set by hand"
+    elif service["spec"].get("clusterIP") == "None":
+        why = "it is headless: clients keep the address of the old pod for as long as DNS does"
+    elif owner := owners.controller(service):
+        why = f"it belongs to {owner}, which would revert that"
+    if why:
+        raise ClusterError(
+            "cluster.foreign",
+            f"{ref} cannot lead clients to {new}",
+            why=why,
+            do="leave out --forward, and give the clients the new address when migrate says so",
+        )
+
+
+def others(found: Iterable[Manifest], service: Ref, pod: Manifest) -> tuple[str, ...]:
+    """Return the names of other Services that also select the old server's pod."""
+    excluded = {service.name, keeper_ref(service).name}
+    names = (candidate["metadata"]["name"] for candidate in found if selects(candidate, pod))
+    return tuple(name for name in names if name not in excluded)
+
+
+def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str]:
+    """Yield warnings about ways in which clients could still reach the read-only old server.
+
+    Args:
+        service: The clients' Service.
+        ref: Its name.
+        others: Names of other Services that lead to the old server.
+    """
+    if others:
+        yield (
+            f"{listed(others, 3)} will go on leading to the old server, which refuses writes then: "
+            f"give the clients that use it the address {ref.name} before"
+        )
+    undone = f"would lead {ref} back, to a server that refuses writes"
+    if tool := owners.git_keeper(service, ()):
+        yield f"{tool} {undone}: switch its automatic sync off before"
+    elif release := owners.helm_release(service):
+        yield (
+            f"the next upgrade of the Helm release {release} {undone}, and uninstalling it removes "
+            "that Service: give clients the new address before either"
+        )
+    elif LAST_APPLIED in (service["metadata"].get("annotations") or {}):
+        yield (
+            f"if its manifest is applied again, {ref} leads to no server: give clients the new "
+            "address before"
+        )

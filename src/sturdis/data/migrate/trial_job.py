@@ -1,0 +1,85 @@
+"""Runs one BullMQ job on the target before a move begins: docs/decisions/migrate.md#preflight."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sturdis.access.local import signals
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate.preflight import Survey
+from sturdis.errors import MigrateError, TargetError
+from sturdis.model import servers, slots
+from sturdis.model.address import Address
+from sturdis.model.bullmq import keys
+from sturdis.model.bullmq.queues import OURS
+from sturdis.model.facts import JobRun, Refused, Unseen
+from sturdis.model.replies import count
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import listed
+
+TAGGED, UNTAGGED = f"{OURS}{{migrate}}", f"{OURS}migrate"
+"""Prefixes of the trial queue, with and without a hash tag.
+
+They are fixed, so that a later run can clean up after a killed one. Runs never overlap.
+"""
+
+KEYS = tuple(
+    key
+    for prefix in (TAGGED, UNTAGGED)
+    for key in (*keys.of_queue(prefix, "probe"), *keys.of_job(prefix, "probe", "job"))
+)
+"""Every key that the job may leave: `bullmq_job.left_by`, without its slow import of BullMQ."""
+
+SECONDS = 30.0
+"""Longest wait for the job: in a cluster, each of its connections is a new forwarded port."""
+
+
+def count_left(link: Link) -> int:
+    """Count the keys that the trial job of a killed run has left on a server."""
+    return count(link.call("EXISTS", *KEYS))
+
+
+def require_completed(link: Link, address: Address, survey: Survey) -> None:
+    """Add and process a job on the target, and remove its keys.
+
+    Its queue has no hash tag if one of the source's has none: some servers only run those that do.
+
+    Args:
+        link: A connection to the target.
+        address: Where BullMQ reaches the target.
+        survey: Both servers.
+
+    Raises:
+        MigrateError: `migrate.not_suited`: the job was not completed.
+    """
+    from sturdis.access.bullmq import bullmq_job  # BullMQ takes long to import
+
+    untagged = [
+        str(snapshot.queue) for snapshot in survey.queues if not slots.tag_of(snapshot.queue.base)
+    ]
+    link.call("DEL", *KEYS)
+    try:
+        outcome = bullmq_job.run(address, UNTAGGED if untagged else TAGGED, seconds=SECONDS)
+    finally:
+        with signals.deferred(), suppress(TargetError):
+            link.call("DEL", *KEYS)
+    if isinstance(outcome, JobRun):
+        if outcome.state == "completed" and outcome.returned == outcome.sent:
+            return
+        outcome = Refused(f"the job is {outcome.state}, and returned {outcome.returned!r}")
+    raise MigrateError(
+        "migrate.not_suited",
+        "a BullMQ job does not run on the target; nothing was changed",
+        why=outcome.reason,
+        do=_remedy(outcome, survey, untagged),
+    )
+
+
+def _remedy(outcome: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
+    if isinstance(outcome, Unseen):
+        return "allow that user BullMQ's commands and all keys, or name a target that has them"
+    if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in outcome.reason):
+        return f"{sturdis()} verify --write, with the address of the target, shows what it lacks"
+    do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
+    if untagged:
+        return f"{do}; --lock_on_hashtags is not enough for {listed(untagged, 3)}: no hash tag"
+    return f"{do}, or with --cluster_mode=emulated --lock_on_hashtags"

@@ -1,0 +1,61 @@
+"""The preflight of `--abort`: whether the old server can take all that was written since."""
+
+from sturdis.data.migrate import compatibility, functions, inventory
+from sturdis.data.migrate.compatibility import Transfer
+from sturdis.data.migrate.plan import AT_OLD, Pair, Role, Side
+from sturdis.data.migrate.server import MovingServer
+from sturdis.errors import MigrateError
+from sturdis.text.units import listed
+
+
+def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
+    """Refuse a rollback that would lose data, before any advice to empty the old server.
+
+    Returns:
+        Warnings.
+
+    Raises:
+        MigrateError: `migrate.not_suited`.
+    """
+    note = seen.target.note
+    if note is None or seen.writer is not Side.TARGET or seen.source.role is Role.FOLLOWER:
+        return ()
+    sender, receiver = new.look(), old.look()
+    transfer = Transfer(
+        sender,
+        receiver,
+        copies=not (seen.source.can_load or seen.source.can_resume),
+        inventory=new.take_inventory(),
+        databases=inventory.count_databases(old.link, sender.highest_database + 1),
+        libraries=functions.libraries(new.link),
+        names=("new server", "old server"),
+    )
+    if objections := tuple(compatibility.objections(transfer)):
+        stay = f"or stay on the new server: {note.command('--confirm')}"
+        raise MigrateError(
+            "migrate.not_suited",
+            "the old server cannot hold what the new one has now; nothing was changed",
+            why="\n".join(why for why, _do in objections),
+            do="\n".join((*(do for _why, do in objections), stay)),
+        )
+    source = seen.source
+    reloads = source.can_replace and (source.can_load or source.may_overwrite)
+    if not (source.is_empty or reloads) and (unknown := writes_unknown_to(old, new)):
+        do = f"empty the old server (replicaof no one, flushall, function flush, {AT_OLD}), then "
+        raise MigrateError(
+            "migrate.not_suited",
+            "the old server would drop writes that it does not understand; nothing was changed",
+            why=f"clients have used {listed(unknown, 5)} since the move, which "
+            f"{receiver.product} lacks",
+            do=f"{'' if source.can_replace else do}{note.command('--abort')} --copy    copies "
+            "all keys instead, once clients are stopped",
+        )
+    return tuple(compatibility.warnings(transfer)) if transfer.copies else ()
+
+
+def writes_unknown_to(old: MovingServer, new: MovingServer) -> list[str]:
+    """Return the write commands that the new server has run since the move, and the old lacks."""
+    note = new.look().note
+    before = {} if note is None else note.unknown_writes
+    current = inventory.unknown_writes(new.link, old.link)
+    return sorted(name.upper() for name, calls in current.items() if calls != before.get(name, 0))

@@ -1,0 +1,217 @@
+"""Backs up a data folder: every file is synced to disk, read back and compared."""
+
+import itertools
+import os
+import shutil
+import stat
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import BinaryIO
+
+from sturdis.access.local import data_folder, rights
+from sturdis.access.local import files as local_files
+from sturdis.access.local.aof_guard import CHUNK
+from sturdis.errors import DataError
+from sturdis.model.aof import guard
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+
+def is_file(path: Path) -> bool:
+    """Like `Path.is_file`, but without hiding permission errors as Python 3.14 does.
+
+    Raises:
+        PermissionError: The file may exist, so it must not be treated as missing.
+    """
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return stat.S_ISREG(path.stat().st_mode)
+    return False
+
+
+def copy_place_taken(keep: Path) -> DataError:
+    """Return the error that the backup's path already exists."""
+    return DataError(
+        "data.not_empty",
+        f"{keep} already exists",
+        why="the backup needs a folder of its own",
+        do=f"{sturdis()} repair DIR --keep BACKUP, with a path that does not exist",
+    )
+
+
+def require_disk_room(place: Path, wanted: int) -> None:
+    """Refuse if the disk has fewer than `wanted` bytes free.
+
+    Raises:
+        DataError: `data.no_room`.
+    """
+    free = shutil.disk_usage(place).free
+    if free < wanted:
+        raise DataError(
+            "data.no_room",
+            f"{place} has too little space for the backup and the new files",
+            why=f"{units.human_bytes(wanted)} are needed, {units.human_bytes(free)} are free",
+            do=f"make room, or {sturdis()} repair DIR --keep BACKUP, on another disk",
+        )
+
+
+def copy_differs(path: Path) -> DataError:
+    """Return the error that a copy differs from its source."""
+    return DataError(
+        "data.changed",
+        f"{path} differs from its source",
+        why="its checksum changed when read back: a failing disk, or a concurrent write",
+        do=f"{sturdis()} repair DIR --keep BACKUP, on another disk",
+    )
+
+
+ROOM = 16 << 20
+"""Bytes to leave free on the disk."""
+
+
+def free_copy_path(path: Path, before: str = "repair") -> Path:
+    """Return an unused backup path next to a folder, named for the operation and the time."""
+    timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
+    first = path.with_name(f"{path.name}.before-{before}-{timestamp}")
+    numbered = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
+    return next(name for name in itertools.chain((first,), numbered) if not os.path.lexists(name))
+
+
+def require_copy_room(path: Path, keep: Path, more: int) -> None:
+    """Check that there is space for the backup, and for `more` bytes in the folder.
+
+    Raises:
+        DataError: `data.no_room`.
+    """
+    size = sum(entry.stat().st_size for entry in _paths_to_copy(path, keep) if entry.is_file())
+    backup_parent = next(parent for parent in keep.parents if parent.exists())
+    is_same_disk = backup_parent.stat().st_dev == path.stat().st_dev
+    require_disk_room(backup_parent, size + (more if is_same_disk else 0) + ROOM)
+    if not is_same_disk:
+        require_disk_room(path, more + ROOM)
+
+
+def make_copy(
+    path: Path, keep: Path, tell: Callable[[CopyProgress], None], require_same: Callable[[], None]
+) -> None:
+    """Copy and verify the folder under a temporary name, then rename the copy to `keep`.
+
+    Args:
+        path: The folder.
+        keep: The path of the backup.
+        tell: Progress callback.
+        require_same: Raises `data.changed` if the folder has changed.
+
+    Raises:
+        DataError: `data.not_writable`, `data.not_empty` or `data.changed`; no copy is left then.
+    """
+    partial = keep.with_name(f"{keep.name}.partial")
+    refusing = data_folder.refusing(
+        keep.parent, what="the folder {} cannot be written", do="name another place: --keep BACKUP"
+    )
+    with refusing:
+        if os.path.lexists(keep):
+            raise copy_place_taken(keep)
+        for leftover in keep.parent.glob(f"{path.name}.before-*.partial"):
+            shutil.rmtree(leftover, ignore_errors=True)  # left by a killed repair
+        shutil.rmtree(partial, ignore_errors=True)
+        try:
+            _copy_all(path, keep, partial, tell)
+            require_same()
+        except (DataError, OSError):  # a full disk must not stay full
+            shutil.rmtree(partial, ignore_errors=True)
+            raise
+        partial.rename(keep)
+        local_files.sync_folder(keep.parent)
+
+
+def _paths_to_copy(path: Path, keep: Path) -> Iterator[Path]:
+    """Yield the paths to copy, parents first; `appendonlydir` may be a symlink."""
+    aof_folder = path / guard.FOLDER
+    linked = aof_folder.rglob("*") if aof_folder.is_symlink() else ()
+    for entry in sorted({*path.rglob("*"), *linked}):
+        if not _is_excluded(entry, path, keep):
+            yield entry
+
+
+def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgress], None]) -> None:
+    with rights.of_owner(path):
+        paths = list(_paths_to_copy(path, keep))
+    total = sum(entry.stat().st_size for entry in paths if entry.is_file())
+    copied_bytes = 0
+    partial.mkdir(mode=0o700, parents=True)
+    for entry in paths:
+        relative = entry.relative_to(path)
+        # a symlink to files that the repair changes would be no backup
+        source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
+        copied_bytes += _copy_entry(source, partial / relative, path)
+        tell(CopyProgress("copying", copied_bytes, total))
+    for folder in (partial, *(entry for entry in partial.rglob("*") if entry.is_dir())):
+        local_files.sync_folder(folder)
+
+
+def _is_excluded(entry: Path, path: Path, keep: Path) -> bool:
+    """Return whether to skip a path: a lock, or a backup inside the folder."""
+    top_name = entry.relative_to(path).parts[0]
+    if top_name in (data_folder.LOCK, data_folder.UP_LOCK):
+        return True
+    is_this_backup = keep.parent == path and top_name.startswith(keep.name)
+    return is_this_backup or top_name.startswith(("before-repair", "before-undo"))
+
+
+def _copy_entry(source: Path, to: Path, path: Path) -> int:
+    """Copy a file or folder of the data folder `path`, and return the bytes copied.
+
+    Sockets and other special files are skipped.
+    """
+    if source.is_symlink():
+        to.symlink_to(source.readlink())
+        return 0
+    if source.is_dir():
+        to.mkdir(mode=0o700)
+        return 0
+    if not is_file(source):
+        return 0
+    with rights.of_owner(path):
+        reader = source.open("rb")
+    with reader:
+        return copy_verified(reader, to)
+
+
+def copy_verified(reader: BinaryIO, to: Path) -> int:
+    """Copy an open file, sync it, verify it, and return its size.
+
+    Raises:
+        DataError: `data.changed`.
+    """
+    checksum = read_back_checksum = 0
+    with to.open("x+b") as file:
+        while chunk := reader.read(CHUNK):
+            file.write(chunk)
+            checksum = zlib.crc32(chunk, checksum)
+        file.flush()
+        os.fsync(file.fileno())
+        file.seek(0)
+        while chunk := file.read(CHUNK):
+            read_back_checksum = zlib.crc32(chunk, read_back_checksum)
+        if read_back_checksum != checksum:
+            raise copy_differs(to)
+        source_stat = os.fstat(reader.fileno())
+        os.fchmod(file.fileno(), stat.S_IMODE(source_stat.st_mode))
+        os.utime(file.fileno(), ns=(source_stat.st_atime_ns, source_stat.st_mtime_ns))
+        return os.fstat(file.fileno()).st_size
+
+
+def give_to_owner(like: Path, *paths: Path) -> None:
+    """Give files to the owner of `like`: a repair may run as root, but the server does not."""
+    owner = like.stat()
+    for path in paths:
+        current = path.lstat()
+        if current.st_uid != owner.st_uid:
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        elif current.st_gid != owner.st_gid:
+            with suppress(PermissionError):  # the owner may not be in the folder's group
+                os.chown(path, -1, owner.st_gid, follow_symlinks=False)

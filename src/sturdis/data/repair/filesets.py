@@ -1,0 +1,392 @@
+"""Finds and ranks the candidate sets of files ("readings") that may make up a folder's AOF.
+
+`appendonly.aof.2.base.rdb`, `appendonly.aof.3.incr.aof`: a rewrite opens a new increment, then
+writes a base with everything before it. So the two sequence numbers diverge after a failed rewrite,
+and an increment's is never below that of its base.
+
+The manifest may be damaged, and in a folder copied during a rewrite it may be older or newer than
+the files. So it is only one reading among several: docs/decisions/repair.md#readings.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from sturdis.model.aof import consistency, guard
+from sturdis.model.aof import manifest as manifests
+from sturdis.model.aof.consistency import FileFacts
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry, ManifestError
+from sturdis.model.bullmq.text import to_text
+
+_NAME = re.compile(
+    r"(?P<stem>.+)\.(?P<number>[1-9][0-9]{0,17})\.(?:(?P<base>base)\.(?:rdb|aof)|incr\.aof)"
+)
+
+
+@dataclass(frozen=True)
+class StoredFile:
+    """Facts about an existing file. Times are Unix seconds."""
+
+    name: bytes
+    size: int = 1
+    first: int | None = None
+    """Time of the first write, or when the RDB was started; None if unknown."""
+    last: int | None = None
+    """Time of the last write; None if unknown."""
+    modified: float | None = None
+    """The file's mtime, which a copy may have moved forward."""
+    is_empty: bool = False
+    """Whether it is an RDB without a key."""
+    is_whole: bool = True
+    """Whether an RDB has the right checksum."""
+
+
+_TIMESTAMP = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
+"""A timestamp annotation or a stream entry ID: both carry the server's time."""
+
+WINDOW = 1 << 20
+"""Bytes at each end of an increment that are searched for timestamps."""
+
+
+def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
+    """Return the times of a file's first and last write; None if unknown.
+
+    For a base only the leading annotation counts: its events are older than the file.
+    """
+    entry = _entry_of(to_text(name))
+    if entry is not None and entry.kind is FileKind.BASE:
+        annotation = _TIMESTAMP.match(text)
+        return (
+            (int(annotation[1]), int(annotation[1]))
+            if annotation and annotation[1]
+            else (None, None)
+        )
+    ends = (text[:WINDOW], text[-WINDOW:])
+    head, tail = ([int(match[1] or match[2]) for match in _TIMESTAMP.finditer(end)] for end in ends)
+    return (head[0], tail[-1]) if head and tail else (None, None)
+
+
+class Rank(NamedTuple):
+    """The penalties by which candidate file sets are sorted, the most serious first."""
+
+    unread: int
+    """The number of skipped increments that hold writes which the set lacks."""
+    base_lost: bool
+    holes: int
+    """The number of gaps in the sequence of increments."""
+    base_damaged: bool
+    omitted: int
+    """The number of skipped increments that the base may or may not contain."""
+
+
+_NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
+
+
+@dataclass(frozen=True)
+class FileSet:
+    """A candidate AOF: the files to load, in order, and any problem with the manifest."""
+
+    base: ManifestEntry | None
+    increments: tuple[ManifestEntry, ...]
+    problem: str
+    """The problem with the manifest; empty if the manifest is followed."""
+    base_lost: bool
+    """Whether a base is missing that must have existed."""
+    gap_before: frozenset[bytes]
+    """The increments that follow a missing one."""
+    undecided: tuple[str, ...] = ()
+    """Notes on files that are loaded although they may not belong to the set."""
+    rank: Rank = _NO_PENALTY
+
+    @property
+    def loaded(self) -> tuple[ManifestEntry, ...]:
+        """The existing files, in load order."""
+        return (*((self.base,) if self.base else ()), *self.increments)
+
+
+def is_part(name: str) -> bool:
+    """Return whether this is the name of a base or incremental file."""
+    return _entry_of(name) is not None
+
+
+def increment_number(name: str) -> int:
+    """Return the number in the name of an increment; 0 for any other file."""
+    entry = _entry_of(name)
+    return entry.sequence if entry and entry.kind is FileKind.INCREMENT else 0
+
+
+def _entry_of(name: str) -> ManifestEntry | None:
+    """Return the manifest entry that a file name implies; None if it is no AOF file's name."""
+    encoded = name.encode(errors="surrogateescape")
+    if name == guard.SINGLE_FILE:  # Redis 7 makes the one file of older releases the first base
+        return ManifestEntry(encoded, 1, FileKind.BASE)
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    kind = FileKind.BASE if match["base"] else FileKind.INCREMENT
+    return ManifestEntry(encoded, int(match["number"]), kind)
+
+
+def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
+    """Return every plausible file set, best first; empty if the folder has no AOF.
+
+    Args:
+        text: The manifest's content; None if it is missing.
+        present: The files in its folder.
+    """
+    files = {file.name: file for file in present}
+    manifest = _read_manifest(text, files)
+    entries = [entry for entry in map(_entry_of, map(to_text, files)) if entry]
+    bases = sorted(
+        (entry for entry in entries if entry.kind is FileKind.BASE), key=_number, reverse=True
+    )
+    increments = sorted(
+        (entry for entry in entries if entry.kind is FileKind.INCREMENT), key=_number
+    )
+    readings: list[FileSet] = []
+    problem = manifest if isinstance(manifest, str) else ""
+    if isinstance(manifest, Manifest):
+        listed = _with_rank(_by_manifest(manifest, files), bases, increments, files)
+        # the manifest is trusted on which increments the base contains
+        listed = replace(listed, rank=listed.rank._replace(omitted=0))
+        readings.append(listed)
+        problem = f"{guard.MANIFEST} does not fit the files: {_manifest_doubt(listed)}"
+    possible_bases: list[ManifestEntry | None] = [*bases] or [None]
+    for base in possible_bases:
+        for reading in _by_names(base, increments, files, problem):
+            if reading.loaded not in [known.loaded for known in readings]:
+                readings.append(_with_rank(reading, bases, increments, files))
+    return tuple(
+        sorted(
+            (candidate for candidate in readings if candidate.loaded),
+            key=lambda candidate: candidate.rank,
+        )
+    )
+
+
+def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
+    """Return the manifest, or what is wrong with it."""
+    if text is None:
+        return f"{guard.MANIFEST} is missing"
+    try:
+        manifest = manifests.parse(text)
+    except ManifestError as error:
+        return f"{guard.MANIFEST} cannot be read: {error}"
+    for entry in manifest.entries:
+        if entry_problem := _entry_problem(entry, files):
+            return f"{guard.MANIFEST} is damaged: {entry_problem}"
+    if not manifest.increments:
+        return f"{guard.MANIFEST} names no increment"
+    if all(entry.name in files for entry in manifest.loaded):
+        may_be_first = manifest.base is None
+        facts = {
+            name: FileFacts(
+                0 if may_be_first and file.is_empty else file.size,
+                int((file.modified or 0) * 1e9),
+            )
+            for name, file in files.items()
+        }
+        if problem := consistency.find_problem(manifest, facts):
+            return f"{guard.MANIFEST} does not fit the files: {problem}"
+    return manifest
+
+
+def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
+    """Return how an entry contradicts its file name; empty if it does not."""
+    name = to_text(entry.name)
+    implied = _entry_of(name)
+    if implied is None:
+        return "" if entry.name in files else f"it names {name}, which no server writes"
+    if implied.sequence != entry.sequence:
+        return f"{name} has the number {entry.sequence} in it"
+    if entry.kind not in (FileKind.HISTORY, implied.kind):
+        return f"{name} is no {'base' if entry.kind is FileKind.BASE else 'increment'} by its name"
+    return ""
+
+
+def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
+    """Return the file set that the manifest lists, without the files that are missing."""
+    base = manifest.base
+    base_lost = base is not None and base.name not in files
+    present = [entry for entry in manifest.increments if entry.name in files]
+    missing = [entry for entry in manifest.increments if entry.name not in files]
+    gaps = frozenset(
+        next((entry.name for entry in present if entry.sequence > absent.sequence), b"")
+        for absent in missing
+    )
+    names = [to_text(entry.name) for entry in missing]
+    return FileSet(
+        None if base_lost else base,
+        tuple(present),
+        f"missing: {', '.join(names)}" if names else "",
+        base_lost,
+        gaps - {b""},
+    )
+
+
+def _manifest_doubt(listed: FileSet) -> str:
+    """Return why the manifest may list the wrong files."""
+    if listed.problem:
+        return listed.problem
+    condition = "missing" if listed.base_lost else "damaged, and older files are intact"
+    return f"the base that it names is {condition}"
+
+
+def _by_names(
+    base: ManifestEntry | None,
+    increments: Sequence[ManifestEntry],
+    files: Mapping[bytes, StoredFile],
+    problem: str,
+) -> Iterator[FileSet]:
+    """Yield the file sets that the file names allow after `base`; None means without a base."""
+    if base is None:
+        yield _file_set(None, increments, problem, ())
+        return
+    in_base = [
+        _base_contains(files[base.name], base, files[entry.name], entry) for entry in increments
+    ]
+    if increments and increments[-1].sequence >= base.sequence:
+        in_base[-1] = False  # the newest increment follows every base
+    first_kept = max((number + 1 for number, is_in in enumerate(in_base) if is_in), default=0)
+    doubtful_end = first_kept
+    while doubtful_end < len(in_base) and in_base[doubtful_end] is None:
+        doubtful_end += 1
+    doubtful = increments[first_kept:doubtful_end]
+    skipped = ", ".join(to_text(entry.name) for entry in increments[:first_kept])
+    description = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
+    notes = tuple(
+        f"{to_text(entry.name)}: kept, although the base may already contain it"
+        for entry in doubtful
+    )
+    yield _file_set(base, increments[first_kept:], description, notes)
+    if doubtful:
+        yield _file_set(base, increments[first_kept + len(doubtful) :], description, ())
+
+
+APART = 1
+"""Tolerance in seconds when comparing write times, which are rounded to seconds."""
+
+
+def _base_contains(
+    base: StoredFile, base_entry: ManifestEntry, file: StoredFile, entry: ManifestEntry
+) -> bool | None:
+    """Return whether a base already contains an increment; None if unknown.
+
+    Increments in the base end before the base was started; all others begin then or later.
+    """
+    if entry.sequence < base_entry.sequence:
+        return True
+    if base.first is not None:
+        times = [time for time in (file.first, file.last, file.modified) if time is not None]
+        is_before = bool(times) and min(times) < base.first - APART
+        is_after = file.last is not None and file.last > base.first + APART
+        if is_before != is_after:
+            return is_before
+    return False if base_entry.sequence == 1 else None
+
+
+def _file_set(
+    base: ManifestEntry | None,
+    increments: Sequence[ManifestEntry],
+    problem: str,
+    undecided: tuple[str, ...],
+) -> FileSet:
+    numbers = [1 if base and base.sequence == 1 else None, *map(_number, increments)]
+    gaps = frozenset(
+        entry.name
+        for entry, before in zip(increments, numbers, strict=False)
+        if before is not None and entry.sequence > before + (entry is not increments[0])
+    )
+    return FileSet(base, tuple(increments), problem, base is None, gaps, undecided)
+
+
+def _with_rank(
+    file_set: FileSet,
+    bases: Sequence[ManifestEntry],
+    increments: Sequence[ManifestEntry],
+    files: Mapping[bytes, StoredFile],
+) -> FileSet:
+    """Return the file set with its `rank` filled in."""
+    base = files[file_set.base.name] if file_set.base else None
+    loaded = {entry.name for entry in file_set.loaded}
+    latest = max((files[name].last or 0 for name in loaded), default=0)
+    highest = max(map(_number, file_set.increments), default=0)
+    unread = omitted = 0
+    for entry in increments:
+        file = files[entry.name]
+        if entry.name in loaded or not file.size:
+            continue
+        is_in_base = (
+            _base_contains(base, file_set.base, file, entry) if base and file_set.base else False
+        )
+        if entry.sequence < highest:
+            unread += is_in_base is False
+            omitted += is_in_base is None
+        elif not is_in_base:
+            unread += not latest or file.last is None or file.last >= latest - APART
+    lost = file_set.base_lost or (file_set.base is None and bool(bases))
+    damaged = base is not None and not base.is_whole
+    rank = Rank(unread, lost, len(file_set.gap_before), damaged, omitted)
+    return replace(file_set, base_lost=lost, rank=rank)
+
+
+def renamed(
+    found: FileSet,
+    changed: Collection[bytes],
+    present: Collection[bytes],
+    snapshots: Collection[bytes] = (),
+) -> dict[bytes, ManifestEntry]:
+    """Return the manifest entry of each file after the repair, by its current name.
+
+    The first changed increment and all after it get unused names, so the old set stays intact until
+    the manifest is replaced.
+
+    Args:
+        found: The files.
+        changed: Names of the files whose content changes.
+        present: Names that are taken.
+        snapshots: Names of the files that begin with an RDB.
+    """
+    highest = highest_number(found, present)
+    entries: dict[bytes, ManifestEntry] = {}
+    if found.base is not None:
+        entries[found.base.name] = found.base
+        if found.base.name in changed:
+            kind = "base.rdb" if found.base.name in snapshots else "base.aof"
+            entries[found.base.name] = _renumber(found.base, highest + 1, kind)
+    is_new = False
+    for entry in found.increments:
+        is_new = is_new or entry.name in changed
+        if is_new:
+            highest += 1
+        entries[entry.name] = _renumber(entry, highest, "incr.aof") if is_new else entry
+    return entries
+
+
+def highest_number(found: FileSet, present: Collection[bytes]) -> int:
+    """Return the highest sequence number in use."""
+    matches = (_NAME.fullmatch(to_text(name)) for name in present)
+    numbers = [int(match["number"]) for match in matches if match]
+    return max([*numbers, *map(_number, found.loaded)], default=0)
+
+
+def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEntry, ManifestEntry]:
+    """Return the entries of a new base and increment that replace all files."""
+    number = highest_number(found, present) + 1
+    stem = f"{guard.SINGLE_FILE}.{number}".encode()
+    return (
+        ManifestEntry(stem + b".base.rdb", number, FileKind.BASE),
+        ManifestEntry(stem + b".incr.aof", number, FileKind.INCREMENT),
+    )
+
+
+def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
+    match = _NAME.fullmatch(to_text(old.name))
+    stem = match["stem"] if match else guard.SINGLE_FILE
+    name = f"{stem}.{number}.{kind}".encode(errors="surrogateescape")
+    return ManifestEntry(name, number, old.kind)
+
+
+def _number(entry: ManifestEntry) -> int:
+    return entry.sequence

@@ -1,0 +1,490 @@
+"""The folder under repair: inspects it, backs it up, and swaps in the new files atomically.
+
+The new files are written next to the old ones, and renaming the manifest switches between them, so
+a server always finds one complete set. `repair.json` exists from before the first change until
+after the last, so that the next run can finish an interrupted repair or roll it back.
+"""
+
+import contextlib
+import fcntl
+import mmap
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, cast
+
+import msgspec
+
+from sturdis.access.local import data_folder, rights
+from sturdis.access.local import files as local_files
+from sturdis.access.local.aof_guard import names_in
+from sturdis.access.local.survey import survey
+from sturdis.data.repair import copies, filesets, markers, snapshots
+from sturdis.data.repair.filesets import FileSet, StoredFile
+from sturdis.data.repair.markers import MARKER, REPAIRED, Marker
+from sturdis.errors import DataError
+from sturdis.model import servers
+from sturdis.model.aof import forms, guard
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.aof.forms import FolderSurvey
+from sturdis.model.commands import PLAIN
+from sturdis.model.rdb.checksum import Verdict
+from sturdis.model.servers import ServerRecord
+from sturdis.text.invocation import sturdis
+
+
+def require_folder(path: Path) -> FolderSurvey:
+    """Refuse a path that is not a folder with an AOF, or that a server runs on.
+
+    Raises:
+        DataError: `data.no_folder`, `data.no_aof`, `data.rdb_only`, `data.single_file`,
+            `data.manifest` or `data.locked`.
+    """
+    if not path.is_dir():
+        raise DataError(
+            "data.no_folder",
+            f"{path} is {'a file' if path.exists() else 'missing'}",
+            why="repair needs the data folder, which contains appendonlydir/",
+            do=f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
+        )
+    if data_folder.is_group(path):
+        raise _sentinel_folder(path)
+    folder_survey = survey(path)
+    forms.refuse_running(folder_survey, PLAIN.sturdis("repair", str(path)))
+    if not (path / guard.FOLDER).is_dir():
+        forms.refuse_other_forms(folder_survey, PLAIN.sturdis("repair", str(path)))
+        raise no_append_only_file(path)
+    return folder_survey
+
+
+def _sentinel_folder(path: Path) -> DataError:
+    """Return the error that `path` holds several servers, which are repaired one at a time."""
+    inspect = PLAIN.sturdis("doctor", "--data", str(path))
+    return DataError(
+        "data.no_aof",
+        f"{path} is the data folder of a Sentinel deployment",
+        why="each of its servers has its own append-only file, in server-1, server-2 and server-3",
+        do=f"{inspect}    shows what each server holds\n"
+        f"{PLAIN.sturdis('repair', str(path / 'server-N'))}    repairs one of them",
+    )
+
+
+def no_append_only_file(path: Path) -> DataError:
+    """Return the error that the folder holds no append-only file."""
+    shown = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
+    is_aof_folder = path.name == guard.FOLDER
+    return DataError(
+        "data.no_aof",
+        f"{path} holds no append-only file of Redis or Valkey",
+        why=f"there is no {guard.FOLDER}/ with a base or an increment in it; found {shown}",
+        do=PLAIN.sturdis("repair", str(path.parent)) if is_aof_folder
+        else f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
+    )  # fmt: skip
+
+
+def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
+    """Refuse a folder in which a process holds the locks or has a file open.
+
+    Args:
+        path: The folder.
+        but: The PID to ignore: this process, once it holds the locks.
+
+    Raises:
+        DataError: `data.locked`.
+    """
+    if but is None:
+        for name in (data_folder.UP_LOCK, data_folder.LOCK):
+            if data_folder.is_held(path / name):
+                raise folder_in_use(path, f"another process holds {path / name}")
+    user = _find_process_using(path.resolve(), but or os.getpid())
+    if user is not None:
+        raise folder_in_use(path, f"process {user[0]} has {user[1]} open")
+
+
+def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
+    """Return a process with a file open below `path`, and that file, if /proc shows one."""
+    prefix = f"{path}/"
+    processes = names_in(Path("/proc"))
+    for process in processes:
+        if not process.isdecimal() or process == str(own_pid):
+            continue
+        with contextlib.suppress(OSError):
+            folder = f"/proc/{process}/fd"
+            for descriptor in os.listdir(folder):  # noqa: PTH208  Path is too slow here
+                with contextlib.suppress(OSError):
+                    name = os.readlink(f"{folder}/{descriptor}")  # noqa: PTH115  as above
+                    if name.startswith(prefix):
+                        return process, name
+    return None
+
+
+def folder_in_use(path: Path, why: str) -> DataError:
+    """Return the error that a server, or another repair, uses the folder."""
+    return DataError(
+        "data.locked",
+        f"{path} is in use",
+        why=why,
+        do="stop its server (in Kubernetes: scale the StatefulSet to 0), then "
+        + PLAIN.sturdis("repair", str(path)),
+    )
+
+
+@contextlib.contextmanager
+def unreadable(path: Path) -> Iterator[None]:
+    """Convert an OSError inside the block into `data.not_readable`."""
+    try:
+        yield
+    except OSError as error:
+        where = error.filename if isinstance(error.filename, str) else str(path)
+        raise DataError(
+            "data.not_readable",
+            f"the folder {path} cannot be read",
+            why=f"{error.strerror}: {where}",
+            do=f"{sturdis()} repair DIR, as a user who may read its files",
+        ) from error
+
+
+@contextlib.contextmanager
+def unwritable(path: Path, do: str = "free some space, or check its permissions") -> Iterator[None]:
+    """Convert an OSError inside the block into `data.not_writable`."""
+    with data_folder.refusing(path, what="the folder {} cannot be written", do=do):
+        yield
+
+
+def folder_read_only(path: Path) -> DataError:
+    """Return the error that the folder may not be changed."""
+    return DataError(
+        "data.not_writable",
+        f"the folder {path} cannot be written",
+        why="it is read-only, or belongs to another user",
+        do=f"{sturdis()} repair DIR --dry-run shows the plan; check its permissions, or repair a "
+        "copy",
+    )
+
+
+def files_changed(path: Path) -> DataError:
+    """Return the error that the files changed after the plan was made."""
+    return DataError(
+        "data.changed",
+        f"{path} has changed since the plan was made",
+        why="a file's size or time differs: a server may have run on it meanwhile",
+        do=f"{PLAIN.sturdis('repair', str(path))}    makes a new plan",
+    )
+
+
+BESIDE = "temp-repair.manifest"
+"""The new manifest's temporary name. The startup guard deletes leftover `temp-` files."""
+
+Tell = Callable[[CopyProgress], None]
+
+
+@dataclass(frozen=True)
+class FolderContents:
+    """The files of the folder."""
+
+    readings: tuple[FileSet, ...]
+    """Every plausible choice of files, the best first."""
+    texts: Mapping[bytes, bytes]
+    """The content of each file by name, mapped copy-on-write."""
+    verdicts: Mapping[bytes, Verdict]
+    """The checksum verdict of each file that begins with an RDB."""
+    record: ServerRecord | None
+    """The server that last used the folder."""
+
+    @property
+    def format(self) -> servers.Format | None:
+        """The RDB format of the base; None if the base is missing or is not an RDB."""
+        base = self.readings[0].base
+        return self.verdicts[base.name].format if base and base.name in self.verdicts else None
+
+
+class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
+    """A data folder that no server uses.
+
+    Args:
+        path: The folder, which contains `appendonlydir/`.
+        keep: The path of the backup; None: next to the folder.
+    """
+
+    def __init__(self, path: Path, keep: Path | None = None) -> None:
+        self.path = path.absolute()
+        self.parts = self.path / guard.FOLDER
+        self.keep = keep.absolute() if keep else copies.free_copy_path(self.path)
+        self.newer = ""
+        """A warning about newer data next to the AOF; empty if there is none."""
+        self._mapped: list[mmap.mmap] = []
+        self._file_stats: dict[Path, tuple[int, int]] = {}
+        """The size in bytes and mtime in ns of each file, when it was inspected."""
+        self._locks: list[int] = []
+
+    def __exit__(self, *_error: object) -> None:
+        for mapped in self._mapped:
+            mapped.close()
+        for lock in self._locks:
+            os.close(lock)
+
+    def watch(self) -> None:
+        """Record each file's size and mtime, to detect later changes by anything but this repair.
+
+        Raises:
+            DataError: The folder has no AOF, is in use, or cannot be read.
+            FormatError: `format.newer`.
+        """
+        with unreadable(self.path):
+            markers.require_readable(self.path)
+            self.newer = forms.newer_beside(require_folder(self.path))
+            refuse_used_folder(self.path)
+            self._file_stats = self._stat_files()
+
+    def look(self) -> FolderContents:
+        """Read the folder, without changing it.
+
+        Raises:
+            DataError: The folder has no AOF, is in use, or cannot be read.
+        """
+        self.watch()
+        with unreadable(self.path), rights.of_owner(self.path):
+            text = self.manifest()
+            if text is None:
+                do = f"on a copy: {{}}, {sturdis()} repair, and give the manifest its name back"
+                guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
+            marker = self.marker()
+            leftovers = _superseded(marker, text) if marker else set()
+            files = [path for path in self.parts.iterdir() if copies.is_file(path)]
+            texts = {
+                os.fsencode(path.name): self._map_file(path)
+                for path in files
+                if path.name not in leftovers
+                and (filesets.is_part(path.name) or os.fsencode(path.name) in (text or b""))
+            }
+            return self._contents(text, texts)
+
+    def _contents(self, manifest: bytes | None, texts: Mapping[bytes, bytes]) -> FolderContents:
+        verdicts = {
+            name: snapshots.verify(text)
+            for name, text in texts.items()
+            if snapshots.is_snapshot(os.fsdecode(name), text[: servers.HEAD_BYTES])
+        }
+        stored = [self._stored_file(name, text, verdicts.get(name)) for name, text in texts.items()]
+        readings = filesets.find(manifest, stored)
+        if not readings:
+            raise no_append_only_file(self.path)
+        record = data_folder.read_record(self.path)
+        return FolderContents(readings, texts, verdicts, record)
+
+    def _stored_file(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
+        modified = self.file(name).stat().st_mtime
+        if verdict is None:
+            return StoredFile(name, len(text), *filesets.write_times(name, text), modified)
+        began = servers.created(text[: servers.HEAD_BYTES])
+        is_empty = servers.is_empty(text[: servers.HEAD_BYTES])
+        return StoredFile(
+            name, len(text), began, began, modified, is_empty=is_empty, is_whole=verdict.intact
+        )
+
+    def _stat_files(self) -> dict[Path, tuple[int, int]]:
+        stats = ((path, path.stat()) for path in self.parts.iterdir())
+        return {path: (info.st_size, info.st_mtime_ns) for path, info in stats}
+
+    def file(self, name: bytes) -> Path:
+        """Return the path of a file in `appendonlydir`."""
+        return self.parts / os.fsdecode(name)
+
+    def _map_file(self, path: Path) -> bytes:
+        """Map a file copy-on-write, so that wrong bytes can be corrected in memory."""
+        with path.open("rb") as file:
+            if os.fstat(file.fileno()).st_size == 0:
+                return b""
+            mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        self._mapped.append(mapped)
+        return cast("bytes", mapped)
+
+    def manifest(self) -> bytes | None:
+        """Return the manifest's content; None if it is missing."""
+        path = self.parts / guard.MANIFEST
+        with contextlib.suppress(FileNotFoundError):
+            return local_files.read_small(path)
+        return None
+
+    def marker(self) -> Marker | None:
+        """Read the marker of an interrupted repair; None if there is none."""
+        return markers.read(self.path / MARKER)
+
+    def repaired(self) -> Marker | None:
+        """Read the marker of the last repair; None if there was none, or it was undone."""
+        record = self.parts / REPAIRED
+        return markers.read(record) if markers.is_trusted(record) else None
+
+    def require_writable(self) -> None:
+        """Check that the folder is writable and the backup path free, before planning.
+
+        Raises:
+            DataError: `data.not_writable` or `data.not_empty`.
+        """
+        if os.path.lexists(self.keep):
+            raise copies.copy_place_taken(self.keep)
+        for path in (self.path, self.parts):
+            if not os.access(path, os.W_OK | os.X_OK) or os.statvfs(path).f_flag & os.ST_RDONLY:
+                raise folder_read_only(path)
+
+    def is_unsettled(self) -> bool:
+        """Return whether an earlier repair was interrupted."""
+        return (self.path / MARKER).exists()
+
+    def hold(self) -> None:
+        """Lock out servers and other repairs until the block ends; a second call does nothing.
+
+        Raises:
+            DataError: `data.locked` or `data.not_writable`.
+        """
+        if self._locks:
+            return
+        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        with unwritable(self.path), rights.of_owner(self.path):
+            for name in (data_folder.UP_LOCK, data_folder.LOCK):
+                lock = os.open(self.path / name, flags, 0o600)
+                self._locks.append(lock)
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                except BlockingIOError as error:
+                    raise folder_in_use(self.path, f"{name} is held") from error
+            locks = (self.path / data_folder.UP_LOCK, self.path / data_folder.LOCK)
+            copies.give_to_owner(self.path, *locks)
+            self._require_unchanged()
+        refuse_used_folder(self.path, but=os.getpid())
+
+    def _require_unchanged(self) -> None:
+        if self._stat_files() != self._file_stats:
+            raise files_changed(self.path)
+
+    def settle(self) -> bool:
+        """Finish an interrupted repair, or roll it back.
+
+        Returns:
+            Whether it was finished, that is, its new files are in place.
+        """
+        marker = self.marker()
+        if marker is None:
+            return False
+        is_ours = markers.is_trusted(self.path / MARKER)
+        with unwritable(self.path):
+            with rights.of_owner(self.path):
+                text = self.manifest()
+                for name in (*_superseded(marker, text), BESIDE):
+                    (self.parts / name).unlink(missing_ok=True)
+                    self._file_stats.pop(self.parts / name, None)
+                local_files.sync_folder(self.parts)
+            is_new = _is_in_place(marker, text)
+            self._retire_marker(marker if is_new and is_ours else None)
+            local_files.sync_folder(self.parts)
+            local_files.sync_folder(self.path)
+        return is_new
+
+    def _retire_marker(self, done: Marker | None) -> None:
+        """Remove the marker; that of a finished repair is saved for `--undo`."""
+        record = self.parts / REPAIRED
+        if done is not None and not done.undoes:
+            record.unlink(missing_ok=True)  # another user may own it, and could change it
+            local_files.write_durably(record, msgspec.json.encode(done))
+            info = record.stat()
+            self._file_stats[record] = info.st_size, info.st_mtime_ns
+        elif done is not None:
+            record.unlink(missing_ok=True)
+            self._file_stats.pop(record, None)
+        (self.path / MARKER).unlink()
+
+    def require_room(self, more: int) -> None:
+        """Check that there is space for the backup, and for `more` bytes in the folder.
+
+        Raises:
+            DataError: `data.no_room`.
+        """
+        copies.require_copy_room(self.path, self.keep, more)
+
+    def copy_whole(self, tell: Tell) -> None:
+        """Back up the whole folder.
+
+        Raises:
+            DataError: `data.not_writable`, `data.not_empty` or `data.changed`.
+        """
+        copies.make_copy(self.path, self.keep, tell, self._require_unchanged)
+
+    def swap(
+        self,
+        manifest: bytes | None,
+        stay: Collection[str],
+        new: Mapping[bytes, Path],
+        tell: Tell,
+        *,
+        undoes: bool = False,
+    ) -> None:
+        """Install a new set of files; after a crash the folder has either the old or the new set.
+
+        Args:
+            manifest: The content of the new manifest; None if the new set has none.
+            stay: Names of existing files that belong to the new set.
+            new: The path of each new file's tested content, by name.
+            tell: Progress callback.
+            undoes: Whether this undoes an earlier repair.
+
+        Raises:
+            DataError: `data.not_writable` or `data.changed`.
+        """
+        names = sorted(path.name for path in self.parts.iterdir())
+        old = [name for name in names if name not in stay and filesets.is_part(name)]
+        text = None if manifest is None else manifest.decode(errors="surrogateescape")
+        with unwritable(self.path):
+            self._write_marker(Marker(str(self.keep), text, [*map(os.fsdecode, new)], old, undoes))
+            for number, (name, source) in enumerate(new.items()):
+                with self._open_source(source) as content, rights.of_owner(self.path):
+                    copies.copy_verified(content, self.file(name))
+                    copies.give_to_owner(self.path, self.file(name))
+                tell(CopyProgress("writing", number + 1, len(new)))
+            with rights.of_owner(self.path):
+                self._commit_manifest(manifest)
+        self.settle()
+
+    def _open_source(self, source: Path) -> BinaryIO:
+        """Open a new file's content; an unchanged file is a symlink back into this folder."""
+        resolved = source.resolve()
+        is_in_folder = resolved.is_relative_to(self.parts.resolve())
+        with rights.of_owner(self.path if is_in_folder else resolved.parent):
+            return resolved.open("rb")
+
+    def _commit_manifest(self, manifest: bytes | None) -> None:
+        """Replace the manifest: the atomic commit point."""
+        local_files.sync_folder(self.parts)
+        if manifest is None:
+            (self.parts / guard.MANIFEST).unlink(missing_ok=True)
+        else:
+            local_files.write_durably(self.parts / BESIDE, manifest)
+            copies.give_to_owner(self.path, self.parts / BESIDE)
+            local_files.sync_folder(self.parts)
+            (self.parts / BESIDE).rename(self.parts / guard.MANIFEST)
+        local_files.sync_folder(self.parts)
+
+    def _write_marker(self, marker: Marker) -> None:
+        temporary = self.path / f"{MARKER}.new"
+        temporary.unlink(missing_ok=True)  # another user may own a leftover, and could change it
+        local_files.write_durably(temporary, msgspec.json.encode(marker))
+        temporary.rename(self.path / MARKER)
+        local_files.sync_folder(self.path)
+
+
+def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
+    """Return whether a repair's new files are active, even if a server has run on them since.
+
+    Servers rewrite the manifest, so it suffices that it lists a file that only the new set has.
+    """
+    if marker.manifest is None or manifest is None:
+        return marker.manifest is None and manifest is None
+    same = manifest == marker.manifest.encode(errors="surrogateescape")
+    return same or any(os.fsencode(name) in manifest for name in marker.new)
+
+
+def _superseded(marker: Marker, manifest: bytes | None) -> set[str]:
+    """Return the files of an interrupted repair that the manifest no longer lists."""
+    names = marker.old if _is_in_place(marker, manifest) else marker.new
+    named = manifest or b""
+    return {name for name in names if "/" not in name and os.fsencode(name) not in named}

@@ -1,0 +1,123 @@
+"""Corrects a single wrong byte in a command's RESP framing, or in its name.
+
+The framing is redundant: each argument has its length before it and a CRLF after it, and the last
+argument ends where the next command begins. So one wrong byte is detectable, and often only one
+replacement makes the command valid. Servers ignore some such bytes, and a repair must not lose what
+they would load.
+"""
+
+import mmap
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from sturdis.model.aof import resp
+
+_FRAMING_BYTES = b"\r\n*$0123456789"
+"""The bytes that framing consists of."""
+
+_NEXT = re.compile(rb"\*[1-9][0-9]{0,9}\r\n\$|#|\Z")
+"""The start of the next command or annotation, or the end of the file."""
+
+
+@dataclass(frozen=True)
+class Correction:
+    """A corrected byte."""
+
+    at: int
+    wrong: int
+    right: int
+
+
+def correct(
+    text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
+) -> Correction | None:
+    """Correct one byte in place, and return it; None unless exactly one correction works.
+
+    Args:
+        text: A writable map; with `mmap.ACCESS_COPY` the file does not change.
+        start: Offset of the command with the wrong byte.
+        fault: Offset of the first invalid byte.
+        arities: The known commands, as for `model/aof/scan.run`.
+    """
+    if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
+        return None
+    fixes = [
+        (at, byte)
+        for at, replacements in _candidates(text, start, fault, arities)
+        for byte in replacements
+        if byte != text[at] and _is_valid_with(text, start, arities, at, byte)
+    ]
+    if len(fixes) != 1:
+        return None
+    at, right = fixes[0]
+    wrong, text[at] = text[at], right
+    return Correction(at, wrong, right)
+
+
+def _candidates(
+    text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
+) -> Iterator[tuple[int, bytes]]:
+    """Yield each offset that may be wrong, with the replacements to try."""
+    count = resp.COUNT.match(text, start)
+    offsets = {fault, fault - 1}
+    if count is not None:
+        offsets.update(range(*count.span(1)))
+        at, name = count.end(), None
+        last = count
+        for _ in range(int(count[1])):
+            length = resp.LENGTH.match(text, at)
+            if length is None:
+                break
+            last, at = length, length.end() + int(length[1]) + len(resp.CRLF)
+            name = name or (length.end(), at - len(resp.CRLF))
+            if text[at - len(resp.CRLF) : at] != resp.CRLF:
+                break
+        offsets.update(range(*last.span(1)))
+        if name is not None and name[1] - name[0] < resp.SHORT_ARGUMENT:
+            yield from _name_candidates(name[0], text[slice(*name)].upper(), arities)
+    yield from ((at, _FRAMING_BYTES) for at in sorted(offsets) if start <= at < len(text))
+
+
+def _name_candidates(
+    at: int, name: bytes, arities: Mapping[bytes, int]
+) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and letter for each known name that differs from `name` in one byte."""
+    if name in arities:
+        return
+    for known in arities:
+        if len(known) == len(name):
+            differing = [index for index in range(len(name)) if known[index] != name[index]]
+            if len(differing) == 1:
+                index = differing[0]
+                yield at + index, known[index : index + 1]
+
+
+def _is_valid_with(
+    text: mmap.mmap, start: int, arities: Mapping[bytes, int], at: int, byte: int
+) -> bool:
+    """Return whether the command at `start` would be valid with `byte` at offset `at`."""
+    original, text[at] = text[at], byte
+    is_valid = _is_valid(text, start, arities)
+    text[at] = original
+    return is_valid
+
+
+def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
+    """Return whether a known command is at `start`, followed by another or the end of the file."""
+    count = resp.COUNT.match(text, start)
+    if count is None:
+        return False
+    at, name = count.end(), b""
+    for _ in range(int(count[1])):
+        length = resp.LENGTH.match(text, at)
+        if length is None:
+            return False
+        at = length.end() + int(length[1])
+        if text[at : at + len(resp.CRLF)] != resp.CRLF:
+            return False
+        name = name or text[length.end() : at].upper()
+        at += len(resp.CRLF)
+    arity = arities.get(name, 0)
+    matches_arity = int(count[1]) == arity or int(count[1]) >= -arity > 0
+    return matches_arity and _NEXT.match(text, at) is not None

@@ -1,0 +1,499 @@
+"""Infers the states of BullMQ jobs from commands, and resolves conflicts after data loss.
+
+The AOF records the effects of BullMQ's scripts, not their calls: `LREM active`, `ZADD completed`.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import NamedTuple
+
+from sturdis.data.repair.units import Words
+from sturdis.model.bullmq import keys as bullmq_keys
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.keys import STATES, Numbers, is_marker
+from sturdis.model.bullmq.queues import DELAY_UNIT, SPARE_IDS
+
+LISTS = frozenset(state.part.encode() for state in STATES if state.count == "LLEN")
+SETS = frozenset(state.part.encode() for state in STATES if state.count == "ZCARD")
+PARTS = frozenset(part.encode() for part in bullmq_keys.QUEUE_PARTS)
+
+REMOVED = b""
+"""Pseudo-state of a removed job."""
+
+_FLAGS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+_STATE_COMMANDS = frozenset(b"DEL HMSET HSET LINSERT LPUSH RPUSH UNLINK ZADD".split())
+"""Commands that can reveal a job's state."""
+
+_EVENT_ID = re.compile(rb"([0-9]+)-([0-9]+)")
+_MOVES = (b"RPOPLPUSH", b"LMOVE")
+_POPS = (b"ZPOPMIN", b"ZPOPMAX", b"LPOP", b"RPOP")
+
+
+class Job(NamedTuple):
+    """A job by its queue and id."""
+
+    db: int
+    base: bytes
+    """The queue's key prefix: `bull:mails`."""
+    id: bytes
+
+    @property
+    def key(self) -> bytes:
+        """The key of the job's hash."""
+        return self.base + b":" + self.id
+
+
+class JobLastSeen(NamedTuple):
+    """The state in which the last command about a job left it."""
+
+    state: bytes
+    """One of `LISTS` or `SETS`, or `REMOVED`."""
+    score: bytes = b""
+    """The job's score, if the state is a sorted set."""
+
+
+_IN_LIST = {part: JobLastSeen(part) for part in LISTS}
+_GONE = JobLastSeen(REMOVED)
+"""Shared instances, because there may be millions of jobs."""
+
+
+def told(db: int, commands: Sequence[Words]) -> Iterator[tuple[Job, JobLastSeen]]:
+    """Yield the job states that one command or transaction implies, in order."""
+    for words in commands:
+        name = words[0].upper()
+        if name in _STATE_COMMANDS and len(words) > 1:
+            yield from _states_from(name, db, words, commands)
+
+
+def _states_from(
+    name: bytes, db: int, words: Words, unit: Sequence[Words]
+) -> Iterator[tuple[Job, JobLastSeen]]:
+    if name in (b"DEL", b"UNLINK"):
+        deleted = set(words[1:])
+        for key in words[1:]:
+            job_key = layout.as_job_key(key)
+            # `ID:logs` belongs to job ID, and is not a job itself
+            if not (job_key and job_key.owner in deleted):
+                yield from ((job, _GONE) for job in _jobs_at(db, key))
+        return
+    base, part = split(words[1])
+    if _sets_processed_on(words):
+        if _locks(unit, words[1]):
+            yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
+    elif part in LISTS:
+        # BullMQ 3 places jobs with a priority by LINSERT
+        added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
+        yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
+    elif part in SETS and name == b"ZADD":
+        base, part = _intern(base), _intern(part)
+        yield from (
+            (Job(db, base, job_id), JobLastSeen(part, score)) for score, job_id in _members(words)
+        )
+
+
+def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
+    """Yield each job that could have its hash at a key; ids, like prefixes, may contain colons."""
+    for base, suffix in layout.readings(key):
+        if suffix not in bullmq_keys.RESERVED:
+            yield Job(db, _intern(base), suffix)
+
+
+@lru_cache(maxsize=1 << 12)
+def _intern(text: bytes) -> bytes:
+    """Intern bytes, so that all jobs of a queue share one object."""
+    return text
+
+
+def _sets_processed_on(words: Words) -> bool:
+    """Return whether a command sets a job's `processedOn`."""
+    return words[0].upper() in (b"HSET", b"HMSET") and b"processedOn" in words[2::2]
+
+
+def _locks(unit: Sequence[Words], key: bytes) -> bool:
+    return key + b":lock" in (words[1] for words in unit if len(words) > 1)
+
+
+def _members(words: Words) -> Iterator[tuple[bytes, bytes]]:
+    rest = list(words[2:])
+    while rest and rest[0].upper() in _FLAGS:
+        rest.pop(0)
+    return zip(rest[::2], rest[1::2], strict=False)
+
+
+def split(key: bytes) -> tuple[bytes, bytes]:
+    """Split a queue's key at its last colon: `bull:mails:wait` into `bull:mails` and `wait`."""
+    base, _colon, part = key.rpartition(b":")
+    return base, part
+
+
+def is_blind(words: Words) -> bool:
+    """Return whether a command pops a job from a state by position, without naming it."""
+    if len(words) < 2 or words[0].upper() not in (*_MOVES, *_POPS):  # noqa: PLR2004  a name, a key
+        return False
+    return split(words[1])[1] in LISTS | SETS
+
+
+def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
+    """Rewrite a pop by position, such as RPOPLPUSH, into commands that name the job.
+
+    Return None if the surrounding transaction, `unit`, does not identify the job.
+    """
+    base, part = split(words[1])
+    job_id = _fetched_job(base, unit)
+    if job_id is None:
+        return None
+    if part in SETS:
+        return ((b"ZREM", words[1], job_id),)
+    removed = (b"LREM", words[1], b"-1", job_id)
+    if words[0].upper() not in _MOVES:
+        return (removed,)
+    pushes_right = words[0].upper() == b"LMOVE" and words[4].upper() == b"RIGHT"
+    return removed, (b"RPUSH" if pushes_right else b"LPUSH", words[2], job_id)
+
+
+def _fetched_job(base: bytes, unit: Sequence[Words]) -> bytes | None:
+    """Return the ID of the job that a transaction locks, or whose `processedOn` it sets."""
+    for words in unit:
+        name, key = words[0].upper(), words[1] if len(words) > 1 else b""
+        if not key.startswith(base + b":"):
+            continue
+        rest = key[len(base) + 1 :]
+        if name == b"SET" and rest.endswith(b":lock"):
+            return rest[: -len(b":lock")]
+        if _sets_processed_on(words):
+            return rest
+    return None
+
+
+def event(commands: Sequence[Words]) -> tuple[int, int] | None:
+    """Return the stream ID of the first XADD, or None. These IDs are increasing and unique."""
+    for words in commands:
+        if words[0].upper() == b"XADD":
+            for word in words[2:]:
+                if match := _EVENT_ID.fullmatch(word):
+                    return int(match[1]), int(match[2])
+    return None
+
+
+ORPHAN = "orphaned"
+"""Pseudo-state of a job that has a hash but is in no state."""
+
+
+PENDING = frozenset(
+    (b"active", b"delayed", b"paused", b"prioritized", b"wait", b"waiting-children")
+)
+"""The states of unfinished jobs."""
+
+
+FINISHED = frozenset((b"completed", b"failed"))
+
+
+HASH_FIELDS = (
+    b"timestamp", b"delay", b"priority", b"processedOn", b"finishedOn", b"returnvalue",
+)  # fmt: skip
+"""The fields of a job's hash from which its state can be inferred."""
+
+
+def state_by_hash(
+    fields: Sequence[bytes | None], *, waits: bool, has_priorities: bool
+) -> JobLastSeen:
+    """Infer the state of an orphaned job from its hash.
+
+    A job that was being processed becomes active: it has no lock, so workers soon retry it as
+    stalled.
+
+    Args:
+        fields: The values of `HASH_FIELDS`.
+        waits: Whether it waits for its children.
+        has_priorities: Whether the queue has a separate `prioritized` set.
+    """
+    timestamp, delay, priority, processed, finished, result = fields
+    if finished:
+        return JobLastSeen(b"failed" if result is None else b"completed", finished)
+    if waits:
+        return JobLastSeen(b"waiting-children", timestamp or b"0")
+    if processed:
+        return _IN_LIST[b"active"]
+    if _number(delay):
+        due = (_number(timestamp) + _number(delay)) * DELAY_UNIT
+        return JobLastSeen(b"delayed", b"%d" % due)
+    if _number(priority) and has_priorities:
+        return JobLastSeen(b"prioritized", b"%d" % (_number(priority) << 32))
+    return _IN_LIST[b"wait"]
+
+
+def _number(value: bytes | None) -> int:
+    return int(value) if value and value.isdigit() else 0
+
+
+@dataclass(frozen=True)
+class QueueJobs:
+    """The jobs of one queue. IDs are bytes, as the server returns them."""
+
+    db: int
+    base: bytes
+    """The queue's key prefix: `bull:mails`."""
+    states: Mapping[bytes, tuple[bytes, ...]]
+    """The job IDs in each state, in order, by key suffix such as `wait`."""
+    hashes: frozenset[bytes]
+    """IDs that have a hash."""
+    without_data: frozenset[bytes]
+    """IDs whose hash has no `data` field."""
+    by_hash: Mapping[bytes, JobLastSeen]
+    """The inferred state of each orphan whose hash is really a job's."""
+    counter: int
+    """The value of the queue's ID counter."""
+
+    @property
+    def ids(self) -> frozenset[bytes]:
+        """Every id that is in a state or has a hash."""
+        return self.hashes.union(*self.states.values())
+
+    @property
+    def orphans(self) -> frozenset[bytes]:
+        """Ids with a hash that are in no state."""
+        return self.hashes.difference(*self.states.values())
+
+    def is_marker(self, entry: bytes) -> bool:
+        """Return whether an entry only wakes workers. A job of Bull may have the same id."""
+        return is_marker(entry) and entry not in self.hashes
+
+    def places(self) -> Mapping[bytes, Counter[bytes]]:
+        """Return how often each job occurs in each state."""
+        occurrences: dict[bytes, Counter[bytes]] = {}
+        for part, ids in self.states.items():
+            for job_id in ids:
+                occurrences.setdefault(job_id, Counter())[part] += 1
+        return occurrences
+
+    def counts(self) -> dict[str, int]:
+        """Count the jobs by state, omitting empty states."""
+        counted = {part.decode(): len(ids) for part, ids in self.states.items() if ids}
+        return counted | ({ORPHAN: len(self.orphans)} if self.orphans else {})
+
+
+@dataclass(frozen=True)
+class QueueSurvey:
+    """All queues, and how many keys there are in each database."""
+
+    queues: tuple[QueueJobs, ...]
+    keys: Mapping[int, int]
+
+    def counts(self) -> dict[str, dict[str, int]]:
+        """Count jobs by queue and state. Outside database 0, the name includes the database."""
+        return {key_name(queue.db, queue.base): queue.counts() for queue in self.queues}
+
+    def doubled(self) -> Iterator[str]:
+        """Name each job that is in two states, or twice in one."""
+        for queue in self.queues:
+            for job_id, places in queue.places().items():
+                if places.total() > 1 and not queue.is_marker(job_id):
+                    states = ", ".join(sorted(part.decode() for part in places.elements()))
+                    yield f"{key_name(queue.db, queue.base + b':' + job_id)} ({states})"
+
+    def taken(self) -> Iterator[str]:
+        """Describe each job that the next new job would overwrite, by reusing its ID."""
+        for queue in self.queues:
+            next_id = b"%d" % (queue.counter + 1)
+            if next_id in queue.hashes:
+                job = key_name(queue.db, queue.base + b":" + next_id)
+                yield f"the next new job would overwrite {job}"
+
+
+def key_name(db: int, key: bytes) -> str:
+    """Format a key for messages, with its database unless that is 0."""
+    text = key.decode(errors="backslashreplace")
+    return f"{text} (database {db})" if db else text
+
+
+LATEST = (
+    b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
+    b"paused",
+)  # fmt: skip
+"""States from latest to earliest in a job's life.
+
+A job in two states keeps the later one, unless a surviving write shows which is right.
+"""
+
+
+@dataclass(frozen=True)
+class Resolution:
+    """A corrective command to append, and its reason."""
+
+    db: int
+    words: Words
+    why: str
+
+    def __str__(self) -> str:
+        shown = b" ".join(self.words).decode(errors="backslashreplace")
+        return f"SELECT {self.db}; {shown}" if self.db else shown
+
+
+@dataclass(frozen=True)
+class Resolved:
+    """The corrective commands, and the cases left to the user."""
+
+    commands: tuple[Resolution, ...]
+    undecided: tuple[str, ...]
+
+
+def resolve(
+    before: QueueSurvey | None,
+    now: QueueSurvey,
+    told: Mapping[Job, JobLastSeen],
+    lost: Mapping[bytes, Numbers],
+) -> Resolved:
+    """Return the commands that make every queue consistent again.
+
+    Args:
+        before: The queues after truncating at the first damage; None if that does not load.
+        now: The queues with all surviving writes applied.
+        told: Each job's last state according to the writes after the damage.
+        lost: The highest job IDs in the lost bytes, by queue prefix.
+    """
+    commands: list[Resolution] = []
+    undecided: list[str] = []
+    earlier = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
+    for queue in now.queues:
+        resolver = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
+        commands.extend(resolver.commands())
+        undecided.extend(resolver.undecided)
+        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
+        commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
+        if beyond := max(numbers.beyond for numbers in id_numbers):
+            undecided.append(
+                f"{key_name(queue.db, queue.base)}: the number {beyond} is named as an id; its "
+                f"counter is not raised above it, as from 10^14 on BullMQ gives one id twice"
+            )
+    return Resolved(tuple(commands), tuple(undecided))
+
+
+def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
+    wanted = max(queue.counter, highest) + SPARE_IDS
+    why = f"new jobs get ids above {wanted}, and above every id that was lost"
+    words = (b"INCRBY", queue.base + b":id", b"%d" % (wanted - queue.counter))
+    return Resolution(queue.db, words, why)
+
+
+def _is_in_state(state: bytes, places: Mapping[bytes, int]) -> bool:
+    """Return whether a job is in `state`; BullMQ 5 renames `wait` when it pauses a queue."""
+    waiting = {b"wait", b"paused"}
+    return state in places or (state in waiting and bool(waiting & places.keys()))
+
+
+class _QueueResolver:
+    """Resolves the conflicts of one queue."""
+
+    def __init__(
+        self, queue: QueueJobs, earlier: QueueJobs | None, last_seen: Mapping[Job, JobLastSeen]
+    ) -> None:
+        self._queue = queue
+        self._earlier = earlier
+        self._last_seen = last_seen
+        self.undecided: list[str] = []
+
+    def commands(self) -> Iterator[Resolution]:
+        """Yield the queue's corrective commands."""
+        for job_id, places in sorted(self._queue.places().items()):
+            if not self._queue.is_marker(job_id):
+                yield from self._resolve_placed(job_id, dict(places))
+        earlier_orphans = self._earlier.orphans if self._earlier else frozenset()
+        for job_id in sorted(self._queue.orphans - earlier_orphans):
+            yield from self._resolve_orphan(job_id)
+
+    def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
+        """Yield the corrections for a job; `places` counts its entries in each state."""
+        queue = self._queue
+        if job_id not in queue.hashes:
+            yield from self._remove(job_id, places, None, "its hash is lost")
+            return
+        if job_id in queue.without_data and (pending := places.keys() & PENDING):
+            pending_places = {part: places[part] for part in pending}
+            yield from self._remove(job_id, pending_places, None, "its data is lost")
+            self.undecided.append(f"{self._job_name(job_id)}: its data is lost")
+            places = {part: count for part, count in places.items() if part not in pending}
+        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED:
+            yield from self._remove(job_id, places, None, "it was removed")
+        elif last_seen is not None and last_seen.state in PENDING and places.keys() & FINISHED:
+            yield from self._keep_finished(job_id, places, last_seen)
+        elif last_seen is not None and places and not _is_in_state(last_seen.state, places):
+            yield from self._move(job_id, places, last_seen)
+        elif len(places) > 1 or sum(places.values()) > 1:
+            kept = (
+                last_seen.state
+                if last_seen and last_seen.state in places
+                else next(state for state in LATEST if state in places)
+            )
+            why = "its last surviving write" if last_seen else "the later of its states"
+            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
+
+    def _keep_finished(
+        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
+    ) -> Iterator[Resolution]:
+        """Leave a finished job finished: the later write may be stale or duplicated."""
+        kept = next(state for state in LATEST if state in places)
+        yield from self._remove(
+            job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
+        )
+        self.undecided.append(
+            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later write puts it "
+            f"into {last_seen.state.decode()}; if it was retried, retry it again"
+        )
+
+    def _move(
+        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
+    ) -> Iterator[Resolution]:
+        """Remove a job from its current states, and add it to its last seen state."""
+        why = "its last surviving write"
+        yield from self._remove(
+            job_id, places, None, f"it goes into {last_seen.state.decode()}: {why}"
+        )
+        yield self._add(job_id, last_seen, why)
+
+    def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
+        key = self._queue.base + b":" + state.state
+        words = (
+            (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
+        )
+        reason = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
+        return Resolution(self._queue.db, words, reason)
+
+    def _remove(
+        self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
+    ) -> Iterator[Resolution]:
+        """Remove a job from its states, leaving one entry in `kept`."""
+        for part in sorted(places):
+            key, count = self._queue.base + b":" + part, places[part]
+            if part == kept:
+                count -= 1
+            if count < 1:
+                continue
+            if part in LISTS:  # newer entries are at the head of a list
+                words: Words = (b"LREM", key, b"%d" % count, job_id)
+            else:
+                words = (b"ZREM", key, job_id)
+            yield Resolution(self._queue.db, words, self._reason(job_id, why))
+
+    def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
+        queue = self._queue
+        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED:
+            return
+        state = last_seen or queue.by_hash.get(job_id)
+        if job_id in queue.without_data:
+            self.undecided.append(
+                f"{self._job_name(job_id)}: its hash remains, but its data is lost"
+            )
+        elif state is not None:
+            why = "its last surviving write" if last_seen else "inferred from its hash"
+            yield self._add(job_id, state, why)
+
+    def _job_name(self, job_id: bytes) -> str:
+        return key_name(self._queue.db, self._queue.base + b":" + job_id)
+
+    def _reason(self, job_id: bytes, why: str) -> str:
+        return f"job {self._job_name(job_id)}: {why}"

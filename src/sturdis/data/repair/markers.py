@@ -1,0 +1,97 @@
+"""The records that a repair leaves in a data folder, and finding the repair to undo."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+
+from sturdis.access.local import files as local_files
+from sturdis.access.local.aof_guard import names_in
+from sturdis.data.repair import filesets
+from sturdis.model import formats
+from sturdis.model.aof import guard
+
+MARKER = "repair.json"
+"""Exists in the data folder from before a repair's first change until after its last."""
+
+REPAIRED = guard.REPAIRED
+"""The marker of a finished repair, next to the files that it wrote; `--undo` reads it."""
+
+
+class Marker(msgspec.Struct, frozen=True):
+    """The journal of a change to the folder."""
+
+    keep: str
+    """The path of the backup."""
+    manifest: str | None
+    """The content of the new manifest; None if the new set has none."""
+    new: list[str]
+    """Names of the files that only the new set has."""
+    old: list[str]
+    """Names of the files that only the old set has."""
+    undoes: bool = False
+    """Whether the change undoes an earlier repair."""
+    format: int = formats.FIRST
+
+
+def read(path: Path) -> Marker | None:
+    """Read a marker. Return None if it is missing, damaged, a symlink or unreadable.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        content = local_files.read_small(path, follow=False)
+        formats.require_readable(str(path), content)
+        return msgspec.json.decode(content, type=Marker)
+    return None
+
+
+def require_readable(folder: Path) -> None:
+    """Refuse a data folder that a newer Sturdis has repaired, or begun to.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    read(folder / MARKER)
+    read(folder / guard.FOLDER / REPAIRED)
+
+
+def is_trusted(path: Path) -> bool:
+    """Return whether this user or root owns a marker or backup. Others could have forged it."""
+    with contextlib.suppress(OSError):
+        return path.lstat().st_uid in (0, os.geteuid())
+    return False
+
+
+def unrecorded_copy(folder: Path) -> Path | None:
+    """Return the last repair's backup, if it left no `REPAIRED` and was not undone.
+
+    The first release left only the backup, whose name ends in the time of the repair. Every repair
+    gives the last increment a higher sequence number, so the numbers show whether a repair was
+    interrupted before its change, or undone.
+    """
+    copies, undone = _copies(folder, "before-repair"), _copies(folder, "before-undo")
+    if not copies or (undone and max(undone) >= max(copies)):
+        return None
+    copy = copies[max(copies)]
+    return copy if 0 <= _highest_number(copy) < _highest_number(folder) else None
+
+
+def _copies(folder: Path, label: str) -> dict[str, Path]:
+    """Return the backups next to a folder or inside it, by the time in their names."""
+    backups = {}
+    for parent, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
+        with contextlib.suppress(OSError):
+            for path in parent.iterdir():
+                is_copy = path.name.startswith(prefix) and path.suffix != ".partial"
+                if is_copy and is_trusted(path) and not path.is_symlink():
+                    backups[path.name.removeprefix(prefix)] = path
+    return backups
+
+
+def _highest_number(folder: Path) -> int:
+    """Return the highest sequence number of an increment in a data folder; -1 without files."""
+    parts = folder / guard.FOLDER
+    return max(map(filesets.increment_number, names_in(parts)), default=-1)

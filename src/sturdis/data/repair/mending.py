@@ -1,0 +1,428 @@
+"""Decides which parts of damaged increments are kept, and which commands are rewritten.
+
+Everything before the first gap is kept byte for byte. After it, each unit (a single command or a
+transaction) is kept with its database. A command that pops a job by position is rewritten to name
+the job if its unit identifies it, and is otherwise dropped and reported:
+docs/decisions/repair.md#jobs.
+
+An increment is an incremental file of the AOF, and a gap is a damaged range of its bytes.
+"""
+
+import re
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from sturdis.data.repair import jobs, regions
+from sturdis.data.repair.frames import Correction
+from sturdis.data.repair.jobs import Job, JobLastSeen
+from sturdis.data.repair.regions import Databases, Gap, Regions, selected
+from sturdis.data.repair.units import Unit, Words, units, written
+from sturdis.model.aof.resp import Span
+
+MOST_NOTES = 1_000
+"""Maximum number of dropped commands that are reported individually."""
+
+GAP_BYTES = 1 << 20
+"""Bytes of each gap that are searched for key names."""
+
+
+@dataclass(frozen=True)
+class Increment:
+    """One file that is loaded: its name, and its bytes."""
+
+    name: str
+    text: bytes
+    lost_before: bool = False
+    """Whether a file before this one is missing or damaged."""
+    start: int = 0
+    """Offset of the first command; nonzero after an RDB preamble."""
+    correcting: bool = True
+    """Whether to correct single wrong bytes."""
+
+
+@dataclass(frozen=True)
+class Note:
+    """A command that is dropped or changed, and why."""
+
+    file: str
+    offset: int
+    command: str
+    why: str
+
+
+class Pieces:
+    """The content of a repaired file: ranges of the original, interleaved with new bytes.
+
+    A 10 GiB file can have millions of pieces, so ranges are stored in an array of integers and all
+    new bytes in one buffer.
+    """
+
+    def __init__(self) -> None:
+        self._bounds = array("Q")
+        """Triples: a range's start and end, and the end in `_written` of the new bytes after it."""
+        self._written = bytearray()
+
+    def keep(self, start: int, end: int) -> None:
+        """Append a range of the original file."""
+        bounds = self._bounds
+        previous_written_end = bounds[-4] if len(bounds) > 3 else 0  # noqa: PLR2004  two triples
+        if bounds and bounds[-2] == start and bounds[-1] == previous_written_end:
+            bounds[-2] = end
+        elif end > start:
+            bounds.extend((start, end, len(self._written)))
+
+    def write(self, text: bytes) -> None:
+        """Append new bytes."""
+        if not self._bounds:
+            self._bounds.extend((0, 0, 0))
+        self._written += text
+        self._bounds[-1] = len(self._written)
+
+    @property
+    def kept(self) -> int:
+        """The number of bytes kept from the original."""
+        return sum(self._bounds[1::3]) - sum(self._bounds[::3])
+
+    def is_all(self, size: int) -> bool:
+        """Return whether the pieces are exactly the original file of `size` bytes."""
+        return not self._written and self.kept == size
+
+    def __iter__(self) -> Iterator[Span | bytes]:
+        """Yield the original's ranges and the new bytes, in file order."""
+        written_start = 0
+        for index in range(0, len(self._bounds), 3):
+            start, end, written_end = self._bounds[index : index + 3]
+            if end > start:
+                yield Span(start, end)
+            if written_end > written_start:
+                yield bytes(self._written[written_start:written_end])
+            written_start = written_end
+
+
+@dataclass(frozen=True)
+class MendedFile:
+    """One file after the repair."""
+
+    name: str
+    size: int
+    """Original size of its commands, in bytes."""
+    gaps: tuple[Gap, ...]
+    pieces: Pieces
+    units: int
+    """The number of units kept after the first gap."""
+    kept: tuple[Span, ...] = ()
+    """The intact regions of the original file."""
+    corrections: tuple[Correction, ...] = ()
+    """The corrected bytes."""
+
+    @property
+    def changed(self) -> bool:
+        """Whether the content differs from the original."""
+        return bool(self.corrections) or not self.pieces.is_all(self.size)
+
+    def chunks(self, text: bytes) -> Iterator[bytes]:
+        """Yield the repaired commands, given the damaged file."""
+        for piece in self.pieces:
+            if isinstance(piece, bytes):
+                yield piece
+            else:
+                yield from regions.slices(text, piece)
+
+
+@dataclass
+class MendedFiles:
+    """All repaired increments, and the job states that their units imply."""
+
+    files: list[MendedFile] = field(default_factory=list)
+    told: dict[Job, JobLastSeen] = field(default_factory=dict)
+    """Each job's last state according to the units after a gap."""
+    notes: list[Note] = field(default_factory=list)
+    unnoted: int = 0
+    """The number of dropped commands beyond the first `MOST_NOTES`."""
+    explicit: int = 0
+    """The number of pops that were rewritten to name their job."""
+    duplicates: int = 0
+    """The number of duplicate units."""
+    lost: list[bytes] = field(default_factory=list)
+    """The beginning of each gap's bytes, up to `GAP_BYTES`."""
+    databases: Databases = field(default_factory=lambda: Databases({0}))
+    """The database of each key prefix."""
+
+    @property
+    def damaged(self) -> bool:
+        """Whether anything is dropped or changed."""
+        return any(file.gaps or file.changed for file in self.files)
+
+    def note(self, note: Note) -> None:
+        """Note a command that is not applied."""
+        if len(self.notes) < MOST_NOTES:
+            self.notes.append(note)
+        else:
+            self.unnoted += 1
+
+
+_POPS = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
+"""Commands that pop by position."""
+
+_EDITS = frozenset(b"APPEND BITFIELD LSET RENAME RENAMENX SETBIT SETRANGE".split())
+"""Commands that edit an existing value. If an earlier write is lost, they are dropped.
+
+Counter and list commands are not among them: without its INCRs an application would reuse IDs, and
+without its RPOPs its workers would repeat every task.
+"""
+
+_QUEUE_KEY_SUFFIX = re.compile(rb":(?:events|marker|stalled-check)\r\n")
+"""Suffixes of the keys that BullMQ and Bull write constantly."""
+
+LONGEST_BASE = 512
+"""Longest key prefix of a queue, in bytes."""
+
+
+def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
+    """Yield the queue's key prefix for each `events`, `marker` or `stalled-check` key in a file."""
+    for end in _QUEUE_KEY_SUFFIX.finditer(text, start):
+        begin = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
+        if begin >= 0:
+            yield text[begin + 2 : end.start()]
+
+
+MOST_ASKED = 100_000
+"""Maximum size of the cache of whether the lost bytes mention a key."""
+
+
+def mend(
+    increments: Sequence[Increment],
+    arities: Mapping[bytes, int],
+    *,
+    deep: bool = False,
+) -> MendedFiles:
+    """Decide what is kept of each increment.
+
+    Args:
+        increments: In the order in which a server loads them.
+        arities: Commands that the server knows, as for `model/aof/scan.run`.
+        deep: Examine the units before the first gap too, for damage that leaves all units valid.
+    """
+    all_regions = [
+        regions.part(file.text, arities, file.start, correcting=file.correcting)
+        for file in increments
+    ]
+    mender = _Mender(deep=deep)
+    if (
+        deep
+        or any(file.gaps for file in all_regions)
+        or any(file.lost_before for file in increments)
+    ):
+        mender.index_files(increments, all_regions)
+    for increment, file_regions in zip(increments, all_regions, strict=True):
+        mender.file(increment, file_regions)
+    return mender.mending
+
+
+class _Mender:
+    """Processes the increments in load order, and tracks which data is lost so far."""
+
+    def __init__(self, *, deep: bool) -> None:
+        self.mending = MendedFiles()
+        self._after_loss = deep
+        self._deep = deep
+        self._queues: set[bytes] = set()
+        """The key prefixes of BullMQ and Bull queues."""
+        self._mention_cache: dict[tuple[int, bytes], bool] = {}
+
+    def index_files(self, increments: Sequence[Increment], all_regions: Sequence[Regions]) -> None:
+        """Collect the queues, the databases, and the database of each key prefix."""
+        for file in increments:
+            self._queues.update(queues_in(file.text, file.start))
+        selected_dbs = set[int]().union(*(selected(file.text) for file in increments))
+        self.mending.databases = Databases(selected_dbs)
+        if self.mending.databases.only is not None:
+            return
+        for increment, file_regions in zip(increments, all_regions, strict=True):
+            self._learn_databases(increment, file_regions)
+
+    def _learn_databases(self, increment: Increment, file_regions: Regions) -> None:
+        for span in file_regions.kept:
+            db = 0 if span is file_regions.kept[0] else None
+            for unit in units(increment.text, span.start, span.end):
+                for command in unit.commands:
+                    db = _db_after_command(command.words, db)
+                    if db is not None and len(command.words) > 1:
+                        self.mending.databases.learn(command.words[1], db)
+
+    def file(self, increment: Increment, file_regions: Regions) -> None:
+        """Decide what is kept of one file."""
+        writer = _Writer(self, increment)
+        self._after_loss = self._after_loss or increment.lost_before
+        for number, span in enumerate(file_regions.kept):
+            is_first = number == 0
+            if not is_first:
+                self._after_loss = True
+            if self._after_loss:
+                writer.walk(span, 0 if is_first else None, find_repeats=self._deep)
+            else:
+                writer.pieces.keep(span.start, span.end)
+            self.mending.lost.extend(
+                bytes(increment.text[gap.start : min(gap.end, gap.start + GAP_BYTES)])
+                for gap in file_regions.gaps
+                if gap.start == span.end
+            )
+        self._after_loss = self._after_loss or bool(file_regions.gaps)
+        self.mending.files.append(
+            MendedFile(
+                increment.name,
+                file_regions.size - increment.start,
+                file_regions.gaps,
+                writer.pieces,
+                writer.units,
+                file_regions.kept,
+                file_regions.corrections,
+            )
+        )
+
+    def is_in_lost_bytes(self, key: bytes) -> bool:
+        """Return whether the lost bytes mention a key."""
+        lost = self.mending.lost
+        if (len(lost), key) not in self._mention_cache:
+            if len(self._mention_cache) >= MOST_ASKED:
+                self._mention_cache.clear()
+            self._mention_cache[len(lost), key] = any(key in chunk for chunk in lost)
+        return self._mention_cache[len(lost), key]
+
+    def is_queue(self, base: bytes) -> bool:
+        """Return whether a key prefix belongs to a real BullMQ or Bull queue."""
+        return base in self._queues
+
+
+class _Writer:
+    """Collects the pieces of one file."""
+
+    def __init__(self, mender: _Mender, increment: Increment) -> None:
+        self._mender = mender
+        self._increment = increment
+        self.pieces = Pieces()
+        self.units = 0
+
+    def walk(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
+        """Keep the units of an intact region; if `db` is None, infer their database."""
+        text, at = self._increment.text, span.start
+        ranges = regions.repeats(text, span.start, span.end) if find_repeats else ()
+        repeats = [Span(*bounds) for bounds in ranges]
+        if db is None:
+            db = self._infer_database(span)
+            if db is not None:
+                self.pieces.write(written(b"SELECT", b"%d" % db))
+        for unit in units(text, span.start, span.end):
+            while repeats and repeats[0].end <= unit.start:
+                repeats.pop(0)
+            if repeats and repeats[0].start <= unit.start:
+                self._mender.mending.duplicates += 1
+                self.pieces.keep(at, unit.start)
+                at = unit.end
+                continue
+            for start, end, replacement in self._edits(unit, db):
+                self.pieces.keep(at, start)
+                self.pieces.write(replacement)
+                at = end
+            db = _db_after_unit(unit, db)
+        self.pieces.keep(at, span.end)
+
+    def _infer_database(self, span: Span) -> int | None:
+        """Find the database of the units from a gap to the next SELECT."""
+        keys: list[bytes] = []
+        following = None
+        for unit in units(self._increment.text, span.start, span.end):
+            for command in unit.commands:
+                if (following := _db_after_command(command.words, None)) is not None:
+                    break
+                if command.name != b"SELECT":
+                    keys.append(command.words[1] if len(command.words) > 1 else b"")
+            if following is not None or len(keys) > MOST_NOTES:
+                break
+        return self._mender.mending.databases.infer(keys, following) if keys else 0
+
+    def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the edits to a unit, as start, end and replacement."""
+        if db is None and unit.commands and unit.commands[0].name != b"SELECT":
+            self._note(unit, 0, "its database is not known: SELECT was lost")
+            yield unit.start, unit.end, _last_select(unit)
+            return
+        self.units += 1
+        kept: list[Words] = []
+        edits: list[tuple[int, int, bytes]] = []
+        commands = [command.words for command in unit.commands]
+        for number, (start, end, words, name) in enumerate(unit.commands):
+            replacement = (
+                self._replacement(unit, number, commands) if name in _POPS | _EDITS else None
+            )
+            if replacement is None:
+                kept.append(words)
+                continue
+            kept.extend(replacement)
+            edits.append((start, end, b"".join(written(*new_words) for new_words in replacement)))
+        self._record_job_states(db or 0, kept)
+        yield from edits if kept else ((unit.start, unit.end, b""),)
+
+    def _replacement(
+        self, unit: Unit, number: int, commands: Sequence[Words]
+    ) -> tuple[Words, ...] | None:
+        """Return the commands that replace one: empty to drop it, None to keep it."""
+        words = commands[number]
+        is_queue = self._mender.is_queue(jobs.split(words[1])[0])
+        if is_queue and jobs.is_blind(words):
+            replacement = jobs.explicit(words, commands)
+            if replacement is None:
+                self._note(unit, number, "which job it popped depends on lost data")
+                return ()
+            self._mender.mending.explicit += 1
+            return replacement
+        if words[0].upper() in _EDITS and self._depends_on_lost(words, is_queue=is_queue):
+            self._note(unit, number, "its result depends on lost data")
+            return ()
+        return None
+
+    def _depends_on_lost(self, words: Words, *, is_queue: bool) -> bool:
+        """Return whether the lost bytes mention the command's key.
+
+        A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
+        """
+        is_state = is_queue and jobs.split(words[1])[1] in jobs.PARTS
+        return not is_state and self._mender.is_in_lost_bytes(words[1])
+
+    def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
+        pending: list[Words] = []
+        last_seen = self._mender.mending.told
+        for words in commands:
+            if words[0].upper() == b"SELECT":
+                last_seen.update(jobs.told(db, pending))
+                db, pending = _db_after_command(words, db) or 0, []
+            else:
+                pending.append(words)
+        last_seen.update(jobs.told(db, pending))
+
+    def _note(self, unit: Unit, number: int, why: str) -> None:
+        command = unit.commands[number]
+        shown = b" ".join(word[:60] for word in command.words[:4]).decode(errors="replace")
+        self._mender.mending.note(Note(self._increment.name, command.start, shown, why))
+
+
+def _db_after_command(words: Words, db: int | None) -> int | None:
+    """Return the selected database after a command; servers ignore an invalid SELECT."""
+    if words[0].upper() == b"SELECT" and len(words) > 1 and words[1].isdigit():
+        return int(words[1])
+    return db
+
+
+def _db_after_unit(unit: Unit, db: int | None) -> int | None:
+    """Return the selected database after a unit."""
+    for command in unit.commands:
+        if command.name == b"SELECT":
+            db = _db_after_command(command.words, db)
+    return db
+
+
+def _last_select(unit: Unit) -> bytes:
+    """Return a unit's last SELECT, which still applies to the units after it."""
+    selects = [command.words for command in unit.commands if command.name == b"SELECT"]
+    return written(*selects[-1]) if selects else b""

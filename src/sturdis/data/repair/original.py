@@ -1,0 +1,169 @@
+"""Repairs the `dump.rdb`, or the single file of Redis 6, that a folder's base was copied from.
+
+The user's server loads that file, not `appendonlydir`, and may be older than the one that tests the
+repair. So the file keeps its format: docs/decisions/repair.md#the-original-file.
+"""
+
+import filecmp
+import mmap
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+from sturdis.access.local import files as local_files
+from sturdis.access.local import rights
+from sturdis.access.local.aof_guard import chunks
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.scratch import EndedError
+from sturdis.data.repair import copies
+from sturdis.data.repair.folder import RepairFolder, unreadable, unwritable
+from sturdis.data.repair.jobs import Resolution
+from sturdis.data.repair.proof import ProvenPlan
+from sturdis.data.repair.scratch_server import Scratch
+from sturdis.model import servers
+from sturdis.model.aof import guard
+from sturdis.model.aof.manifest import Manifest
+from sturdis.model.rdb import databases, salvage, writer
+from sturdis.model.replies import strings, text
+
+BASES = {
+    guard.SNAPSHOT: f"{guard.SINGLE_FILE}.1.base.rdb",
+    guard.SINGLE_FILE: f"{guard.SINGLE_FILE}.1.base.aof",
+}
+"""For each original file, the name of its copy in `appendonlydir` (see `forms.conversion`)."""
+
+READS = {
+    "string": ("MGET",),
+    "list": ("LRANGE", 0, -1),
+    "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+    "hash": ("HGETALL",),
+}
+"""For each Redis type, the command and trailing arguments that read a whole key."""
+
+
+def find(folder: Path) -> str:
+    """Return the name of the file that the folder's base is a copy of; empty if none is."""
+    with unreadable(folder), rights.of_owner(folder):
+        for name, base in BASES.items():
+            paths = folder / name, folder / guard.FOLDER / base
+            is_plain = all(path.is_file() and not path.is_symlink() for path in paths)
+            if is_plain and filecmp.cmp(*paths, shallow=False):
+                return name
+    return ""
+
+
+def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratch) -> Path | None:
+    """Build and test a repaired version of the original file `name`, and return its path.
+
+    Return None if its format would change, or if it does not load with the planned data.
+
+    Raises:
+        DataError: `data.no_room`.
+    """
+    entries = proven.manifest.loaded
+    if not entries:
+        return None
+    parts = [proven.new.get(entry.name, folder.file(entry.name)) for entry in entries]
+    old_format, new_format = (_format(path) for path in (folder.path / name, parts[0]))
+    if (name == guard.SNAPSHOT and new_format is None) or (
+        new_format and old_format and new_format != old_format
+    ):
+        return None
+    # the scratch server has added an RDB preamble
+    if name == guard.SINGLE_FILE and new_format and not old_format:
+        return None
+    try:
+        if name == guard.SINGLE_FILE:
+            rebuilt = scratch.folder(
+                Manifest(entries[:1]),
+                {entries[0].name: lambda: chain.from_iterable(map(chunks, parts))},
+            )
+        else:
+            loaded = scratch.folder(
+                proven.manifest,
+                {file.name: part for file, part in zip(entries, parts, strict=True)},
+            )
+            with loaded.loaded() as server:
+                changed = _read_changed(server.link, proven.plan.resolutions)
+            content = {entries[0].name: lambda: _snapshot(parts[0], changed)}
+            rebuilt = scratch.folder(Manifest(entries[:1]), content)
+        # A server writes to an increment of its own, so the tested file stays as it is.
+        with rebuilt.loaded() as server:
+            counts = server.survey().counts(), server.keys()
+    except EndedError:
+        return None
+    matches_plan = counts == (proven.plan.after, proven.plan.keys_after)
+    return rebuilt.file(entries[0].name) if matches_plan else None
+
+
+def _format(path: Path) -> servers.Format | None:
+    with path.open("rb") as file:
+        return servers.format_of(file.read(servers.HEAD_BYTES))
+
+
+Changed = dict[tuple[int, bytes], bytes]
+"""The new RDB record of each key, by database and name; empty if the key was deleted."""
+
+
+def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
+    """Read the keys that the repair's commands have changed."""
+    changed: Changed = {}
+    for db, key in dict.fromkeys((fix.db, fix.words[1]) for fix in resolutions):
+        kind = text(ask(link, (("SELECT", db), ("TYPE", key)))[1])
+        changed[db, key] = b""
+        if kind in READS:
+            command, *words = READS[kind]
+            (items,) = ask(link, ((command, key, *words),), measure=False)
+            changed[db, key] = writer.plain_record(kind, key, strings(items))
+    return changed
+
+
+def _snapshot(base: Path, changed: Changed) -> Iterator[bytes]:
+    """Yield the repaired base with the changed keys in place of their records."""
+    if not changed:
+        yield from chunks(base)
+        return
+    with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        salvaged = salvage.salvage(data)
+        outdated = {
+            record.start
+            for run in salvaged.runs
+            for record in databases.keys(data, run)
+            if (run.database, record.key) in changed
+        }
+        runs, _dropped = databases.without(data, salvaged.runs, outdated)
+        added: dict[int, list[bytes]] = {}
+        for (db, _key), record in changed.items():
+            if record:
+                added.setdefault(db, []).append(record)
+        yield from writer.write(data, replace(salvaged, runs=tuple(runs)), added)
+
+
+def put_back(backup: Path, folder: Path) -> None:
+    """Restore the `dump.rdb` or single AOF from a backup, if the base was a copy of it."""
+    if name := find(backup):
+        put(backup / name, folder / name)
+
+
+def put(source: Path, place: Path) -> None:
+    """Replace a file atomically, keeping its mode and the mtime that shows its data's age.
+
+    Raises:
+        DataError: `data.not_writable` or `data.changed`.
+    """
+    folder = place.parent
+    temporary = folder / f"temp-{place.name}"
+    with unwritable(folder):
+        with rights.of_owner(source.parent):
+            content = source.open("rb")
+        with content, rights.of_owner(folder):
+            temporary.unlink(missing_ok=True)
+            copies.copy_verified(content, temporary)
+            if place.exists():
+                shutil.copystat(place, temporary)
+            copies.give_to_owner(folder, temporary)
+            temporary.replace(place)
+            local_files.sync_folder(folder)

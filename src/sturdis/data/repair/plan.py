@@ -1,0 +1,433 @@
+"""The plan and result of a repair, and the drafts from which a plan is chosen."""
+
+import functools
+import itertools
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from sturdis.data.repair import filesets, jobs, mending, regions, snapshots
+from sturdis.data.repair.filesets import FileSet
+from sturdis.data.repair.jobs import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
+from sturdis.data.repair.mending import Increment, MendedFiles, Note
+from sturdis.data.repair.readable import Readable
+from sturdis.data.repair.regions import Gap, GapKind
+from sturdis.data.repair.snapshots import BaseState, Snapshot
+from sturdis.model.aof import guard
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+from sturdis.model.aof.resp import Span
+from sturdis.model.bullmq.keys import LONGEST_ID
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.rdb import databases
+from sturdis.model.rdb.placement import Evidence, Stretch, key_prefix
+from sturdis.text.units import printable
+
+Counts = Mapping[str, Mapping[str, int]]
+"""Job counts by queue and state."""
+
+
+@dataclass(frozen=True)
+class FilePlan:
+    """The changes to one file."""
+
+    name: str
+    becomes: str
+    """Its name after the repair."""
+    gaps: tuple[Gap, ...]
+    kept: int
+    """Bytes kept."""
+    units: int
+    """Commands or transactions kept after its first gap, or after a loss in an earlier file."""
+    added: int
+    """Bytes added."""
+    corrected: int = 0
+    """Bytes corrected."""
+
+
+@dataclass(frozen=True)
+class UnplacedKeys:
+    """Consecutive keys of a base, which are readable although their database is not."""
+
+    keys: int
+    by_prefix: Mapping[str, int]
+    """Their number by key prefix, which for BullMQ is the queue; the most frequent first."""
+    lowest: int
+    highest: int | None
+    """The range of databases that they can be in; None if it has no upper end."""
+
+
+@dataclass(frozen=True)
+class Losses:
+    """The losses that the readable data reveals."""
+
+    jobs: Mapping[str, int] = field(default_factory=dict)
+    """By queue, the number of jobs whose data is lost but whose ID is still readable."""
+    keys: Mapping[int, int] = field(default_factory=dict)
+    """By database, the number of keys in the base that cannot be read."""
+    names: tuple[str, ...] = ()
+    """The readable key names in lost regions of the base."""
+    possible_fields: int = 0
+    """The number of records in the base that are left out because they may be hash fields."""
+    unplaced: tuple[UnplacedKeys, ...] = ()
+    """The parts of the base that are left out because their database is unknown."""
+
+    @property
+    def unplaced_keys(self) -> int:
+        """The number of keys in all those parts."""
+        return sum(part.keys for part in self.unplaced)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The changes of a repair, tested by loading their result."""
+
+    folder: str
+    server: str
+    """The server that loaded the result."""
+    keep: str
+    """The path of the backup."""
+    manifest: str
+    """The problem with the manifest; empty if there is none."""
+    base: BaseState
+    files: tuple[FilePlan, ...]
+    resolutions: tuple[Resolution, ...]
+    explicit: int
+    """Pops by position that were rewritten to name their job."""
+    duplicates: int
+    """The number of duplicate commands or transactions that were dropped."""
+    notes: tuple[Note, ...]
+    """Commands that were dropped because their effect depends on lost data."""
+    unnoted: int
+    """The number of further dropped commands, which `notes` does not list."""
+    undecided: tuple[str, ...]
+    """Notes on jobs and files that the user must decide about."""
+    signs: tuple[str, ...]
+    """Inconsistencies among the jobs once every intact write is applied."""
+    refused: tuple[str, ...]
+    """The server's log messages about commands that it rejected while loading."""
+    before: Counts
+    """Job counts after truncating at the first damage."""
+    after: Counts
+    keys_before: Mapping[int, int]
+    keys_after: Mapping[int, int]
+    """Keys in each database."""
+    losses: Losses = Losses()
+    newer: str = ""
+    """A warning about newer data next to the AOF; empty if there is none."""
+    unread: str = ""
+    """Why a base from a newer server was not read to its end; empty if it was."""
+    original: str = ""
+    """The snapshot or single file that the base is a copy of; empty if there is none."""
+    repairs_original: bool = False
+    """Whether that file is repaired too, so that its server starts as before."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether anything is to be repaired."""
+        return bool(
+            self.manifest
+            or not self.base.is_whole
+            or self.resolutions
+            or self.duplicates
+            or any(file.gaps or file.corrected for file in self.files)
+        )
+
+
+@dataclass(frozen=True)
+class Repaired:
+    """The result of a repair."""
+
+    plan: Plan
+    done: bool
+    finished: bool = False
+    """Whether this run cleaned up after a repair that was interrupted after its last change."""
+
+
+_LOADABLE = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
+"""Base conditions that a server may load without a repair."""
+
+Chunks = Callable[[], Iterator[bytes]]
+
+
+@dataclass(frozen=True)
+class FolderParts:
+    """One candidate file set of a folder, with the content of its files."""
+
+    files: FileSet
+    texts: Mapping[bytes, bytes]
+    """The content of each file, by name."""
+    snapshot: Snapshot | None
+    """The RDB that the base begins with; None if the base is missing or is not an RDB."""
+    correcting: bool = True
+    """Whether to correct single wrong bytes in commands."""
+    database: int | None = None
+    """The database that the user specified for keys of the base whose database is unknown."""
+
+
+@dataclass(frozen=True)
+class Draft:
+    """A candidate repair, not yet tested."""
+
+    parts: FolderParts
+    base: BaseState
+    snapshot: Snapshot | None
+    """The RDB after the repair."""
+    mending: MendedFiles
+    manifest: Manifest
+    """The manifest after the repair."""
+    contents: Mapping[bytes, Chunks | bytes]
+    """By new name, each file's content, or the old name of an unchanged file."""
+    former: Mapping[bytes, bytes]
+    """The old name of each file, by its new name."""
+
+    @property
+    def new(self) -> tuple[bytes, ...]:
+        """The names of the files that the repair creates."""
+        return tuple(name for name, old in self.former.items() if name != old)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the folder needs no repair."""
+        return not self.parts.files.problem and self.base.is_whole and not self.mending.damaged
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether no write is lost, even if some bytes had to be corrected."""
+        files = self.parts.files
+        is_certain = not files.gap_before and not files.undecided and not self.mending.duplicates
+        return is_certain and not self.base.lacks_records and not self.lost
+
+    @property
+    def may_be_read_over(self) -> bool:
+        """Whether a server may load the files as they are, and lose nothing.
+
+        Servers ignore whatever follows the number in a count or length line.
+        """
+        kinds = {gap.kind for file in self.mending.files for gap in file.gaps}
+        can_start_loading = not self.parts.files.problem and self.base in _LOADABLE
+        return can_start_loading and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
+
+    @property
+    def lost(self) -> int:
+        """The number of bytes that cannot be read."""
+        salvaged = self.snapshot.found if self.snapshot else None
+        losses = salvaged.losses if salvaged else ()
+        gaps = itertools.chain.from_iterable(file.gaps for file in self.mending.files)
+        return sum(gap.size for gap in gaps) + sum(loss.end - loss.start for loss in losses)
+
+
+def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool = False) -> Draft:
+    """Build the candidate repair for one file set.
+
+    Args:
+        parts: The file set, and the content of its files.
+        arities: Commands that the server knows, as for `model/aof/scan.run`.
+        deep: Also look for damage that leaves the syntax valid, such as duplicated writes.
+    """
+    files = _ensure_increment(parts.files)
+    texts = list(_increments(files, parts))
+    mended = mending.mend(texts, arities, deep=deep)
+    snapshot = parts.snapshot
+    changed = {to_bytes(file.name) for file in mended.files if file.changed}
+    rdbs: set[bytes] = set()
+    if snapshot is not None and files.base is not None:
+        rdbs.add(files.base.name)
+        snapshot = _settled(parts.texts[files.base.name], snapshot, parts, mended)
+        if snapshot.state is not BaseState.WHOLE:
+            changed.add(files.base.name)
+    elif _is_misnamed(files.base):
+        changed.add(to_bytes(mended.files[0].name))
+    taken = {*parts.texts, *(entry.name for entry in files.loaded)}
+    entries = filesets.renamed(files, changed | {files.increments[-1].name}, taken, rdbs)
+    contents: dict[bytes, Chunks | bytes] = {}
+    for file, text in zip(mended.files, texts, strict=True):
+        name = to_bytes(file.name)
+        head = snapshot if name in rdbs else None
+        stays = name not in changed and name in parts.texts
+        content = name if stays else functools.partial(_chunks, head, file, text.text)
+        contents[entries[name].name] = content
+    former = {entry.name: old for old, entry in entries.items()}
+    base = _base_state(files, snapshot, mended)
+    manifest = Manifest(tuple(entries.values()))
+    return Draft(parts, base, snapshot, mended, manifest, contents, former)
+
+
+def _settled(base: bytes, snapshot: Snapshot, parts: FolderParts, mended: MendedFiles) -> Snapshot:
+    """Use the increments as evidence for the keys of the base whose database is in doubt."""
+    if snapshot.found is None or not snapshot.found.doubtful:
+        return snapshot
+    increments = Readable()
+    for file in mended.files:
+        increments.read(parts.texts.get(to_bytes(file.name), b""), file.kept)
+    evidence = Evidence(increments.keys, parts.database)
+    return snapshots.settled(base, snapshot, mended.databases.seen, evidence=evidence)
+
+
+def _chunks(head: Snapshot | None, file: mending.MendedFile, text: bytes) -> Iterator[bytes]:
+    if head is not None:
+        yield from head.chunks(text)
+    yield from file.chunks(text)
+
+
+def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
+    """Yield the commands of each file, in order."""
+    lost = files.base_lost
+    if files.base is not None:
+        snapshot = parts.snapshot
+        start = snapshot.end if snapshot else 0
+        lost = snapshot is not None and snapshot.state.lacks_records
+        text = parts.texts[files.base.name]
+        yield Increment(to_text(files.base.name), text, lost, start, parts.correcting)
+    for number, entry in enumerate(files.increments):
+        follows_loss = (lost and number == 0) or entry.name in files.gap_before
+        text = parts.texts.get(entry.name, b"")
+        yield Increment(to_text(entry.name), text, follows_loss, correcting=parts.correcting)
+
+
+def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> BaseState:
+    if files.base is None:
+        return BaseState.LOST if files.base_lost else BaseState.NONE
+    if snapshot is not None and snapshot.state is not BaseState.WHOLE:
+        return snapshot.state
+    is_mended = mended.files[0].changed or (snapshot is None and _is_misnamed(files.base))
+    return BaseState.MENDED if is_mended else BaseState.WHOLE
+
+
+def _is_misnamed(base: ManifestEntry | None) -> bool:
+    """Return whether a base of commands is named `.rdb`, which the startup guard refuses."""
+    return base is not None and base.name.endswith(b".rdb")
+
+
+def _ensure_increment(files: FileSet) -> FileSet:
+    """Return the set, with an empty increment added if it has none."""
+    if files.increments:
+        return files
+    number = files.base.sequence if files.base else 1
+    name = f"{guard.SINGLE_FILE}.{number}.incr.aof".encode()
+    return replace(files, increments=(ManifestEntry(name, number, FileKind.INCREMENT),))
+
+
+def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | None:
+    """Return the files truncated at the first damage; None if they would not load."""
+    files, texts = draft.parts.files, draft.parts.texts
+    if files.problem or draft.base.lacks_records or draft.base is BaseState.CORRECTED:
+        return None
+    contents: dict[bytes, Chunks | bytes] = {}
+    for file in draft.mending.files:
+        name = to_bytes(file.name)
+        contents[name] = name
+        if file.gaps:
+            beginning = Span(0, file.gaps[0].start)
+            contents[name] = functools.partial(regions.slices, texts[name], beginning)
+            break
+    entries = tuple(entry for entry in files.loaded if entry.name in contents)
+    return Manifest(entries), contents
+
+
+def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
+    """Yield the plan of each file; `sizes` are those of the new files, in bytes."""
+    new = {old: name for name, old in draft.former.items()}
+    for file in draft.mending.files:
+        becomes = new[to_bytes(file.name)]
+        kept = file.pieces.kept
+        added = max(0, sizes.get(becomes, kept) - kept)
+        yield FilePlan(
+            file.name, to_text(becomes), file.gaps, kept, file.units, added, len(file.corrections)
+        )
+
+
+def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
+    """Return the original files, without the incomplete tail of an interrupted write."""
+    contents: dict[bytes, Chunks | bytes] = {}
+    for file in draft.mending.files:
+        name = to_bytes(file.name)
+        text = draft.parts.texts.get(name, b"")
+        last = file.gaps[-1] if file.gaps else None
+        is_torn = last and last.end == len(text) and last.kind is not GapKind.CORRUPT
+        end = last.start if last and is_torn else len(text)
+        whole = functools.partial(regions.slices, text, Span(0, end))
+        contents[name] = whole if file.changed else name
+    return contents
+
+
+def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
+    """Return the plan of a file whose wrong bytes a server ignores."""
+    dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
+    corrected = len(file.gaps) - len(dropped) + len(file.corrections)
+    return FilePlan(
+        file.name, becomes, dropped, file.size - sum(gap.size for gap in dropped), 0, 0, corrected
+    )
+
+
+_JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
+"""A numeric job ID with its delimiter, so that a UUID's leading digits do not match."""
+
+
+def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
+    """Return the job IDs that the lost bytes mention, by queue prefix."""
+    ids_by_queue: dict[bytes, set[bytes]] = {base: set() for base in bases}
+    lengths = {len(base) for base in bases}
+    for chunk in lost:
+        for match in _JOB_ID.finditer(chunk):
+            for length in lengths:
+                base = chunk[max(0, match.start() - length) : match.start()]
+                if base in ids_by_queue:
+                    ids_by_queue[base].add(match[1])
+    return ids_by_queue
+
+
+NAMES = 1_000
+"""Maximum number of lost keys that are listed by name."""
+
+
+def losses(
+    draft: Draft,
+    now: QueueSurvey,
+    named: Mapping[bytes, set[bytes]],
+    told: Mapping[Job, JobLastSeen],
+) -> Losses:
+    """Count the lost jobs and keys.
+
+    Args:
+        draft: The candidate repair.
+        now: The queues after loading it.
+        named: The job IDs that the lost bytes mention, by queue prefix.
+        told: Each job's last state according to the surviving writes.
+    """
+    salvaged = draft.snapshot.found if draft.snapshot else None
+    lost_keys = snapshots.lost_keys(salvaged.losses) if salvaged else {}
+    by_queue: dict[tuple[int, bytes], set[bytes]] = {}
+    for db, key in lost_keys:
+        base, part = jobs.split(key)
+        by_queue.setdefault((db, base), set()).add(part)
+    lost: dict[str, int] = {}
+    for queue in now.queues:
+        placed = set().union(*queue.states.values()) - {b""}
+        lost_ids = {job for job in placed if job not in queue.hashes or job in queue.without_data}
+        in_lost_bytes = named.get(queue.base, set())
+        in_lost_keys = by_queue.get((queue.db, queue.base), set())
+        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *jobs.PARTS}:
+            last_seen = told.get(Job(queue.db, queue.base, job))
+            if last_seen is None or last_seen.state != REMOVED:
+                lost_ids.add(job)
+        count = sum(not queue.is_marker(job) for job in lost_ids)
+        if count:
+            lost[jobs.key_name(queue.db, queue.base)] = count
+    names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
+    if draft.snapshot is None or salvaged is None:
+        return Losses(lost)
+    base_file = draft.parts.files.base
+    text = draft.parts.texts[base_file.name] if base_file else b""
+    unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
+    return Losses(lost, draft.snapshot.missing, names, salvaged.possible_fields, unplaced)
+
+
+def _unplaced_keys(base: bytes, stretch: Stretch) -> UnplacedKeys:
+    prefixes = Counter(
+        printable(to_text(key_prefix(record.key or b"")))
+        for run in stretch.runs
+        for record in databases.keys(base, run)
+    )
+    highest = None if stretch.below is None else stretch.below - 1
+    return UnplacedKeys(stretch.keys, dict(prefixes.most_common(NAMES)), stretch.lowest, highest)

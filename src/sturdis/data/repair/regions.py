@@ -1,0 +1,426 @@
+"""Finds the intact regions of one incremental file, resynchronising after corruption.
+
+After an invalid byte, the search continues at the next offset where a run of complete units
+(commands or transactions) begins. It skips complete arguments, so that a command embedded in a
+job's data is not mistaken for a real one: docs/decisions/repair.md#resynchronisation.
+"""
+
+import mmap
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from msgspec.structs import replace
+
+from sturdis.data.repair import frames, jobs, units
+from sturdis.data.repair.frames import Correction
+from sturdis.data.repair.units import EXEC, Others
+from sturdis.model.aof import resp, scan
+from sturdis.model.aof.resp import Span
+from sturdis.model.aof.scan import Run, Tail
+from sturdis.model.rdb.placement import key_prefix
+
+BEHIND = 4 << 20
+"""How far back to search for the original of a duplicated region, in bytes."""
+
+SAMPLE = 64
+"""Bytes after a gap that are searched for earlier in the file, to detect a duplicate."""
+TRIES = 16
+"""Maximum number of earlier occurrences of that sample that are compared in full."""
+STEP = 1 << 14
+"""Bytes that are compared at a time."""
+
+
+def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
+    """Return the end of the duplicated units after a gap; None if they are no duplicate.
+
+    A copy of [a, b) inserted at b breaks the unit that spans b: units are intact up to `end`, and
+    again from `start`. It counts as a copy only if the entire region occurs twice, including the
+    bytes between `end` and `start`.
+
+    Args:
+        text: The file.
+        end: End of the last intact unit before the damage.
+        start: Start of the intact units after it.
+        least: Start of the intact region before the damage.
+    """
+    sample = text[start : start + SAMPLE]
+    floor = max(least, start - BEHIND)
+    at = end
+    for _try in range(TRIES):
+        at = text.rfind(sample, floor, at + len(sample) - 1) if at > floor else -1
+        if at < 0:
+            return None
+        shift = start - at
+        if _same_before(text, start, shift) + _same_after(text, start, shift) >= shift:
+            return start + (end - at)
+    return None
+
+
+def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yield each range of an intact region that repeats the units directly before it.
+
+    A repeated transaction with an event proves it, because event IDs are unique.
+    """
+    first_offsets: dict[int, int] = {}
+    bounds: list[int] = []
+    until = start
+    for unit in units.units(text, start, end):
+        bounds.append(unit.start)
+        if unit.start < until or not unit.is_transaction:
+            continue
+        if jobs.event([command.words for command in unit.commands]) is None:
+            continue
+        first = first_offsets.setdefault(hash(text[unit.start : unit.end]), unit.start)
+        if first < unit.start:
+            shift = unit.start - first
+            before = min(_same_before(text, unit.start, shift), unit.start - until)
+            latest = unit.start + _same_after(text, unit.start, shift) - shift
+            begin = max((bound for bound in bounds if bound <= latest), default=-1)
+            if begin >= unit.start - before:
+                until = begin + shift
+                yield begin, until
+
+
+def _same_before(text: bytes, start: int, shift: int) -> int:
+    """Count the bytes directly before `start` that equal those `shift` bytes earlier."""
+    same = 0
+    while same < shift and start - same - shift > 0:
+        size = min(STEP, shift - same, start - same - shift)
+        later = text[start - same - size : start - same]
+        earlier = text[start - same - size - shift : start - same - shift]
+        if later != earlier:
+            pairs = zip(reversed(later), reversed(earlier), strict=True)
+            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
+        same += size
+    return same
+
+
+def _same_after(text: bytes, start: int, shift: int) -> int:
+    """Count the bytes from `start` on that equal those `shift` bytes earlier."""
+    same = 0
+    while same < shift and start + same < len(text):
+        size = min(STEP, shift - same, len(text) - start - same)
+        later = text[start + same : start + same + size]
+        earlier = text[start + same - shift : start + same - shift + size]
+        if later != earlier:
+            pairs = zip(later, earlier, strict=True)
+            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
+        same += size
+    return same
+
+
+Text = bytes
+"""A file's bytes: in memory, or an `mmap`, which is sliced and searched in the same way."""
+
+CHUNK = 1 << 20
+ENOUGH_UNITS = 8
+"""Consecutive valid commands after which a region counts as real, whatever follows it."""
+
+_CANDIDATE = re.compile(
+    rb"\*[1-9][0-9]{0,6}\r\n\$[1-9][0-9]?\r\n[A-Za-z]|\$(?P<size>[0-9]{1,9})\r\n|#TS:"
+)
+_HEAD = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
+_NEXT = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
+_MULTI = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
+_MULTI_REMAINS = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
+"""The remains of a MULTI that is damaged at either end."""
+
+
+class GapKind(Enum):
+    """The kind of damage in a gap."""
+
+    TORN = "the beginning of a command"
+    OPEN = "a transaction without its EXEC"
+    NULS = "zero bytes"
+    CORRUPT = "corrupt bytes"
+    DUPLICATE = "duplicated bytes"
+
+
+@dataclass(frozen=True)
+class Gap:
+    """A byte range that is dropped."""
+
+    start: int
+    end: int
+    kind: GapKind
+    fault: int
+    """Offset of the first invalid byte."""
+
+    @property
+    def size(self) -> int:
+        """The size in bytes."""
+        return self.end - self.start
+
+
+@dataclass(frozen=True)
+class Regions:
+    """A file, split into intact regions and gaps."""
+
+    size: int
+    kept: tuple[Span, ...]
+    """The intact regions in order; the first begins at the first command, and may be empty."""
+    gaps: tuple[Gap, ...]
+    corrections: tuple[Correction, ...] = ()
+    """The corrected bytes."""
+
+
+def part(
+    text: Text, arities: Mapping[bytes, int], start: int = 0, *, correcting: bool = True
+) -> Regions:
+    """Split the commands of a file, from `start` on, into intact regions and gaps.
+
+    If `correcting` is set and `text` is an mmap, single wrong bytes are corrected in place.
+    """
+    size = len(text)
+    reader = _Reader(text, arities, Others(text, arities))
+    run = reader.run(start)
+    kept = [Span(start, start + run.scan.safe_end)]
+    gaps: list[Gap] = []
+    corrections: list[Correction] = []
+    while (end := kept[-1].end) < size:
+        correction = reader.correct(end, run) if correcting else None
+        if correction is not None:
+            corrections.append(correction)
+            start = reader.begin_again(end, run, correction)
+            run = reader.run(start)
+            kept[-1] = Span(kept[-1].start, start + run.scan.safe_end)
+            continue
+        search = _Search(reader, end, run)
+        resumed = search.next()
+        start, run = resumed or (size, run)
+        kind = _classify_gap(text, Span(end, start), search.first)
+        gaps.append(Gap(end, start, kind, search.fault))
+        if resumed is None:
+            break
+        duplicate_end = end_of_copy(text, end, start, kept[-1].start)
+        intact_end = start + run.scan.safe_end
+        # Damage that looks like an annotation can swallow the first line of the next unit. The
+        # duplicate would then end inside a unit, so require that it parses completely.
+        if (
+            duplicate_end
+            and duplicate_end <= intact_end
+            and not scan.scan(slices(text, Span(start, duplicate_end))).excess
+        ):
+            gaps.append(Gap(start, duplicate_end, GapKind.DUPLICATE, start))
+            start = duplicate_end
+        kept.append(Span(start, intact_end))
+    return Regions(size, tuple(kept), tuple(gaps), tuple(corrections))
+
+
+@dataclass(frozen=True)
+class _Reader:
+    """A file, and the commands that are valid in it."""
+
+    text: Text
+    arities: Mapping[bytes, int]
+    others: Others
+
+    def run(self, start: int) -> Run:
+        """Scan from an offset to the first invalid byte."""
+        run = scan.run(_chunks(self.text, start), self.arities, self.others)
+        end = start + run.scan.safe_end
+        if run.scan.tail is not Tail.CORRUPT or run.in_transaction or start + run.command > end:
+            return run
+        damaged = self.others.damaged_before(start, end)
+        if damaged is None:
+            return run
+        at = damaged - start
+        return replace(run, scan=replace(run.scan, safe_end=at, fault=at), command=at)
+
+    def correct(self, end: int, run: Run) -> Correction | None:
+        """Correct the byte that stopped the scan `run`; None unless it is a single wrong byte."""
+        text: object = self.text
+        if run.scan.tail is not Tail.CORRUPT or not isinstance(text, mmap.mmap):
+            return None
+        base = end - run.scan.safe_end
+        return frames.correct(text, base + run.command, base + run.scan.fault, self.arities)
+
+    def begin_again(self, end: int, run: Run, correction: Correction) -> int:
+        """Return the offset at which to resume after a correction."""
+        # a command whose argument count is too low seems complete, and ends early
+        return end if correction.at >= end else end - run.scan.safe_end + run.command
+
+
+def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
+    """Reapply the corrections, or revert them; in place, if `text` is an mmap."""
+    mapped: object = text
+    if isinstance(mapped, mmap.mmap):
+        for fix in corrections if right else reversed(corrections):
+            mapped[fix.at] = fix.right if right else fix.wrong
+
+
+def _chunks(text: Text, start: int) -> Iterator[bytes]:
+    """Yield growing chunks from `start`; most candidate offsets fail within a few bytes."""
+    step = CHUNK if start == 0 else 1 << 12
+    while start < len(text):
+        yield text[start : start + step]
+        start += step
+        step = min(CHUNK, step * 4)
+
+
+def slices(text: Text, span: Span) -> Iterator[bytes]:
+    """Yield the bytes of a span, `CHUNK` at a time."""
+    for at in range(span.start, span.end, CHUNK):
+        yield text[at : min(at + CHUNK, span.end)]
+
+
+def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
+    if not any(chunk.strip(b"\0") for chunk in slices(text, gap)):
+        return GapKind.NULS
+    if gap.end == len(text):
+        kinds = {
+            Tail.TORN_COMMAND: GapKind.TORN,
+            Tail.OPEN_TRANSACTION: GapKind.OPEN,
+            Tail.NULS: GapKind.NULS,
+        }
+        return kinds.get(run.scan.tail, GapKind.CORRUPT)
+    return GapKind.CORRUPT
+
+
+class _Search:
+    """Finds the next intact units after damage.
+
+    `run` is the scan that the damage stopped, and `end` the offset up to which the file is intact.
+    """
+
+    def __init__(self, reader: _Reader, end: int, run: Run) -> None:
+        self._reader = reader
+        self._text = reader.text
+        self._end = end
+        self.first = run
+        base = end - run.scan.safe_end
+        self.fault = base + run.scan.fault
+        self._command = base + run.command
+        self._exec_end: int | None = None
+        """End of the last EXEC of a damaged transaction."""
+
+    def next(self) -> tuple[int, Run] | None:
+        """Return the offset and scan of the next intact units; None if there are none."""
+        at = self._search_start()
+        while match := _CANDIDATE.search(self._text, at):
+            at = match.start()
+            if match["size"] is not None:
+                at = self._end_of_argument(match) or at + 1
+                continue
+            run = self._reader.run(at)
+            fault = at + run.scan.fault
+            if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(at, run):
+                at = self._exec_end = self._end_of_exec(fault)
+            elif self._is_real(at, run):
+                return at, run
+            else:
+                at += 1
+        return None
+
+    def _search_start(self) -> int:
+        """Return where to search from; commands before the damage belong to its transaction."""
+        text, command = self._text, max(self._end, self._command)
+        if exec_ := EXEC.match(text, command):
+            self._exec_end = exec_.end()
+            return self._exec_end
+        if _MULTI.match(text, command) and self.first.in_transaction:
+            return command
+        return command + 1
+
+    def _end_of_argument(self, header: re.Match[bytes]) -> int | None:
+        """Return the end of the argument at `header`; None if it is not a complete argument."""
+        end = header.end() + int(header["size"])
+        text = self._text
+        is_complete = text[end : end + 2] == resp.CRLF and _NEXT.match(text, end + 2)
+        return end + 2 if is_complete else None
+
+    def _is_transaction_tail(self, start: int, run: Run) -> bool:
+        """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
+        stopped = start + run.command
+        return bool(EXEC.match(self._text, stopped)) and not self._has_multi(start, stopped)
+
+    def _end_of_exec(self, at: int) -> int:
+        match = EXEC.search(self._text, at)
+        return match.end() if match else at + 1
+
+    def _has_multi(self, start: int, end: int) -> bool:
+        """Return whether there is a MULTI between the offsets `start` and `end`."""
+        return _MULTI.search(self._text, start, end) is not None
+
+    def _is_real(self, start: int, run: Run) -> bool:
+        """Return whether real units begin at `start`, rather than commands embedded in a value."""
+        end = start + run.scan.safe_end
+        if end == start:
+            return False
+        if run.scan.tail is not Tail.CORRUPT:
+            return True
+        if not self._has_multi(start, end) and self._may_be_in_transaction(start):
+            return False
+        if _HEAD.match(self._text, end):
+            return True
+        after = self._text[end : end + 3]
+        return not after.startswith(b"\r\n") and self._has_units(start, end)
+
+    def _may_be_in_transaction(self, start: int) -> bool:
+        """Return whether the commands after this gap may belong to a MULTI lost in it."""
+        if self._exec_end is None and self.first.in_transaction:
+            return True
+        since = self._end if self._exec_end is None else self._exec_end
+        return _MULTI_REMAINS.search(self._text, since, start) is not None
+
+    def _has_units(self, start: int, end: int) -> bool:
+        text = self._text[start : min(end, start + CHUNK)]
+        return len(re.findall(rb"(?:\A|\r\n)(?=\*[1-9])", text)) >= ENOUGH_UNITS
+
+
+_SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
+MOST_KEYS = 200_000
+"""Maximum number of key prefixes whose database is remembered."""
+
+
+def selected(text: bytes) -> set[int]:
+    """Return every database that a file selects, in damaged regions too."""
+    return {int(match[1]) for match in _SELECT.finditer(text)}
+
+
+SEVERAL = -1
+"""Stands for the database of a key prefix that occurs in more than one."""
+
+
+class Databases:
+    """Records the database of each key prefix, to infer a lost SELECT."""
+
+    def __init__(self, seen: Iterable[int]) -> None:
+        self.seen = frozenset(seen) or frozenset({0})
+        self._db_by_prefix: dict[bytes, int] = {}
+
+    @property
+    def only(self) -> int | None:
+        """The database, if only one is used."""
+        return next(iter(self.seen)) if len(self.seen) == 1 else None
+
+    def learn(self, key: bytes, db: int) -> None:
+        """Remember that a key is in a database."""
+        prefix = key_prefix(key)
+        if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
+            self._db_by_prefix[prefix] = SEVERAL
+        elif len(self._db_by_prefix) > MOST_KEYS:
+            self._db_by_prefix.pop(prefix)
+
+    def infer(self, keys: Iterable[bytes], following: int | None) -> int | None:
+        """Return the database of the commands with these keys; None if it is ambiguous.
+
+        Args:
+            keys: The keys of all commands from the gap to the next SELECT.
+            following: The database of that SELECT. Servers write one only to change the database.
+        """
+        if self.only is not None:
+            return self.only
+        known = {
+            db
+            for key in keys
+            if (db := self._db_by_prefix.get(key_prefix(key), SEVERAL)) != SEVERAL
+        }
+        if len(known) == 1:
+            return None if following in known else known.pop()
+        remaining = self.seen - {following}
+        if not known and following is not None and len(remaining) == 1:
+            return next(iter(remaining))
+        return None

@@ -1,0 +1,347 @@
+"""Scratch servers that load a candidate repair: a temporary folder and a socket, no port."""
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Self
+
+from sturdis.access import scratch
+from sturdis.access.bullmq import queues
+from sturdis.access.bullmq.queues import JobIds
+from sturdis.access.redis import client, rewrite
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.scratch import EndedError
+from sturdis.data.repair import jobs
+from sturdis.data.repair.jobs import JobLastSeen, QueueJobs, QueueSurvey, Resolution
+from sturdis.errors import DataError
+from sturdis.model import replies as infos
+from sturdis.model.aof import guard
+from sturdis.model.aof import manifest as manifests
+from sturdis.model.aof.manifest import Manifest
+from sturdis.model.aof.scan import NAME_BYTES
+from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply, Reply, array, text
+from sturdis.model.servers import Server
+from sturdis.text.invocation import sturdis
+
+_WRITING = {b"write", b"may_replicate"}
+"""COMMAND flags of the commands that can occur in an AOF."""
+
+_FLAGS, _SUBCOMMANDS = 2, 9
+"""Indexes in an entry of COMMAND's reply."""
+
+
+def write_commands(link: Link) -> dict[bytes, int]:
+    """Return the arity of each write command, by upper-case name.
+
+    An arity is the number of words, or its minimum if negative.
+    """
+    arities: dict[bytes, int] = {}
+    for command in array(link.call("COMMAND")):
+        name, arity, *_rest = array(command) or (None, None)
+        if isinstance(name, bytes) and isinstance(arity, int) and _writes(command):
+            arities[name.upper()[:NAME_BYTES]] = arity
+    return arities
+
+
+def _writes(command: Reply) -> bool:
+    parts = array(command)
+    if len(parts) > _FLAGS and _WRITING & {*array(parts[_FLAGS])}:
+        return True
+    return len(parts) > _SUBCOMMANDS and any(map(_writes, array(parts[_SUBCOMMANDS])))
+
+
+def survey_queues(link: Link) -> QueueSurvey:
+    """Read all queues of all databases; jobs must not move meanwhile."""
+    sizes = _key_counts(link)
+    all_queues: list[QueueJobs] = []
+    for db in sorted(sizes):
+        ask(link, [("SELECT", db)])
+        all_queues.extend(_queues(link, db))
+    return QueueSurvey(tuple(all_queues), sizes)
+
+
+def _key_counts(link: Link) -> dict[int, int]:
+    """Return how many keys there are in each database."""
+    info = client.info(link, "keyspace")
+    fields = {} if isinstance(info, Unseen) else info
+    return {
+        int(name.removeprefix("db")): infos.number(infos.parts(value), "keys")
+        for name, value in fields.items()
+        if name.startswith("db")
+    }
+
+
+def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
+    """Read the queues of the selected database, pipelining each query over all of them."""
+    split_keys = (jobs.split(key) for keys in client.steps(link) for key in keys)
+    bases = sorted({base for base, part in split_keys if part in jobs.PARTS})
+    names = [queue for queue in map(at_base, bases) if queue]
+    ids = dict(zip(names, queues.read_jobs(link, names), strict=True))
+    snapshots = queues.look(
+        link, names, jobs={name: job_ids.hashes for name, job_ids in ids.items()}
+    )
+    hashed_jobs = [
+        (snapshot.queue, job)
+        for snapshot in snapshots
+        for job in sorted(ids[snapshot.queue].hashes)
+    ]
+    data = ask(link, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs))
+    without_data: dict[Queue, set[bytes]] = {snapshot.queue: set() for snapshot in snapshots}
+    for (queue, job), has_data in zip(hashed_jobs, data, strict=True):
+        if not has_data:
+            without_data[queue].add(job)
+    by_hash = _orphan_states(link, {snapshot.queue: ids[snapshot.queue] for snapshot in snapshots})
+    for snapshot in snapshots:
+        job_ids = ids[snapshot.queue]
+        yield QueueJobs(
+            db,
+            snapshot.queue.base.encode(),
+            {part.encode(): members for part, members in job_ids.states.items()},
+            job_ids.hashes,
+            frozenset(without_data[snapshot.queue]),
+            by_hash[snapshot.queue],
+            snapshot.counter,
+        )
+
+
+def _orphan_states(
+    link: Link, ids_by_queue: Mapping[Queue, JobIds]
+) -> Mapping[Queue, Mapping[bytes, JobLastSeen]]:
+    """Infer the state of each orphaned job from its hash."""
+    orphans = [
+        (queue, job)
+        for queue, ids in ids_by_queue.items()
+        for job in sorted(ids.hashes.difference(*ids.states.values()))
+    ]
+    hashes = ask(link, (("HMGET", queue.key(job), *jobs.HASH_FIELDS) for queue, job in orphans))
+    dependencies = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
+    priorities = (("EXISTS", queue.key("pc")) for queue, _job in orphans)
+    states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
+    answers = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
+    for (queue, job), fields, waits, has_priorities in answers:
+        values = [value if isinstance(value, bytes) else None for value in array(fields)]
+        if values[0] is None:  # every job has a timestamp, so this is another hash
+            continue
+        states[queue][job] = jobs.state_by_hash(
+            values, waits=waits == 1, has_priorities=has_priorities == 1
+        )
+    return states
+
+
+MARK = "sturdis:repair:mark"
+"""The test key that shows whether appended writes load. Only scratch servers get it."""
+
+SETTINGS = (
+    "--save", "", "--appendonly", "yes", "--appendfsync", "no", "--aof-load-truncated", "no",
+    "--auto-aof-rewrite-percentage", "0", "--maxmemory", "0", "--databases", "1024",
+    "--rename-command", "MODULE", "",
+)  # fmt: skip
+"""The scratch server's arguments.
+
+MODULE is disabled because the AOF is untrusted, and could make the server load any library.
+"""
+
+Content = Callable[[], Iterator[bytes]] | Path
+"""A file's content: generated bytes, or another file, which is only read."""
+
+
+class Scratch:
+    """Temporary data folders, deleted when the block ends, and the servers on them.
+
+    Raises:
+        DataError: `data.no_room`.
+    """
+
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self._top = Path()
+        self._number = 0
+
+    def __enter__(self) -> Self:
+        self._top = Path(tempfile.mkdtemp(prefix="sturdis-repair-"))
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        shutil.rmtree(self._top, ignore_errors=True)
+
+    def folder(self, manifest: Manifest, contents: Mapping[bytes, Content]) -> "ScratchFolder":
+        """Write a set of files; the last is a real copy, the others may be symlinks.
+
+        Raises:
+            DataError: `data.no_room`.
+        """
+        self._number += 1
+        folder = ScratchFolder(self._top / str(self._number), self.server, manifest)
+        with _reporting_disk_errors(self._top):
+            folder.write(contents)
+        return folder
+
+    def commands(self) -> dict[bytes, int]:
+        """Ask an empty server for the arities of its write commands.
+
+        The result is empty if the server does not start; loading a draft then reports why.
+        """
+        self._number += 1
+        folder = ScratchFolder(self._top / str(self._number), self.server, Manifest(()))
+        with _reporting_disk_errors(self._top):
+            folder.path.mkdir()
+        with contextlib.suppress(EndedError), folder.loaded() as server:
+            return server.commands()
+        return {}
+
+
+class ScratchFolder:
+    """A private, temporary data folder."""
+
+    def __init__(self, path: Path, server: Server, manifest: Manifest) -> None:
+        self.path = path
+        self._server = server
+        self._manifest = manifest
+        self._parts = path / guard.FOLDER
+
+    def write(self, contents: Mapping[bytes, Content]) -> None:
+        """Write the manifest, and the files that it lists."""
+        self._parts.mkdir(parents=True)
+        last = self._manifest.loaded[-1].name if self._manifest.loaded else b""
+        for entry in self._manifest.loaded:
+            path, content = self._parts / os.fsdecode(entry.name), contents[entry.name]
+            if isinstance(content, Path) and entry.name != last:
+                path.symlink_to(content.absolute())
+            elif isinstance(content, Path):
+                shutil.copyfile(content, path)
+            else:
+                with path.open("wb") as file:
+                    file.writelines(content())
+        (self._parts / guard.MANIFEST).write_bytes(self._manifest.write())
+
+    def file(self, name: bytes) -> Path:
+        """Return the path of a file in `appendonlydir`."""
+        return self._parts / os.fsdecode(name)
+
+    @property
+    def last(self) -> Path:
+        """The file that the server appends to."""
+        return self.file(self._manifest.loaded[-1].name)
+
+    def read_manifest(self) -> Manifest:
+        """Return the manifest as the server last wrote it."""
+        return manifests.parse((self._parts / guard.MANIFEST).read_bytes())
+
+    def cut_last(self, size: int) -> None:
+        """Truncate the last file to `size` bytes."""
+        os.truncate(self.last, size)
+
+    def remove(self) -> None:
+        """Delete the folder now, to free disk space."""
+        shutil.rmtree(self.path, ignore_errors=True)
+
+    @contextlib.contextmanager
+    def loaded(
+        self, *settings: str, meanwhile: Callable[[], None] = lambda: None
+    ) -> Iterator["ScratchServer"]:
+        """Start a server on the folder, wait until it has loaded, and kill it after the block.
+
+        Args:
+            settings: Further arguments of the server.
+            meanwhile: Called while it loads; an exception from it stops the server.
+
+        Raises:
+            EndedError: The server exited while loading, or during the block.
+            DataError: `data.no_room`.
+        """
+        arguments = (*SETTINGS, *settings)
+        with (
+            _reporting_disk_errors(self.path),
+            scratch.serving(self._server.path, self.path, arguments, meanwhile) as (link, _address),
+        ):
+            yield ScratchServer(link, self)
+
+
+class ScratchServer:
+    """A server that has loaded its data."""
+
+    def __init__(self, link: Link, folder: ScratchFolder) -> None:
+        self.link = link
+        self._folder = folder
+
+    def survey(self) -> QueueSurvey:
+        """Read the queues of all databases."""
+        return survey_queues(self.link)
+
+    def keys(self) -> dict[int, int]:
+        """Return how many keys there are in each database that has some."""
+        return _key_counts(self.link)
+
+    def existing(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
+        """Return those of the keys that exist in a database."""
+        _selected, count = ask(self.link, (("SELECT", db), ("EXISTS", *keys)))
+        if count == len(keys):
+            return frozenset(keys)
+        replies = ask(self.link, (("EXISTS", key) for key in keys)) if count else []
+        return frozenset(key for key, exists in zip(keys, replies, strict=False) if exists)
+
+    def commands(self) -> dict[bytes, int]:
+        """Return the arities of the commands that an AOF can hold, as for `model/aof/scan.run`."""
+        return write_commands(self.link)
+
+    def refused(self) -> tuple[str, ...]:
+        """Return the log messages about commands that it rejected while loading."""
+        lines = scratch.last_words(self._folder.path).splitlines()
+        return tuple(line.partition(" == ")[2] for line in lines if "== CRITICAL ==" in line)
+
+    def apply(self, resolutions: Sequence[Resolution]) -> int:
+        """Run the corrections, one transaction per database, and return the last file's size.
+
+        Raises:
+            DataError: `data.not_proven`: the server rejected a command.
+        """
+        for db in sorted({resolution.db for resolution in resolutions}):
+            commands = [
+                tuple(resolution.words) for resolution in resolutions if resolution.db == db
+            ]
+            replies = self.link.call_all([("SELECT", db), ("MULTI",), *commands, ("EXEC",)])
+            last = replies[-1]
+            results = last if isinstance(last, tuple) else (last,)
+            error = next((result for result in results if isinstance(result, ErrorReply)), None)
+            if error:
+                raise DataError(
+                    "data.not_proven", "the server refuses a command of the repair",
+                    why=error.text,
+                    do=f"{sturdis()} repair DIR --server PATH, with another release",
+                )  # fmt: skip
+        return self._folder.last.stat().st_size
+
+    def rewrite(self) -> Manifest | None:
+        """Rewrite the AOF, and return the new manifest; None if the rewrite failed."""
+
+        def read_info() -> dict[str, str]:
+            return infos.parse(text(self.link.call("INFO", "persistence")))
+
+        failed = rewrite.anew(self.link, read_info) or rewrite.failure(read_info())
+        return None if failed else self._folder.read_manifest()
+
+    def mark(self) -> None:
+        """Write a test key, to check that later appends load too."""
+        self.link.call_all([("SELECT", 0), ("SET", MARK, "1")])
+
+    def unmark(self) -> bool:
+        """Delete the test key, and return whether it existed."""
+        return self.link.call_all([("SELECT", 0), ("DEL", MARK)])[-1] == 1
+
+
+@contextlib.contextmanager
+def _reporting_disk_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise DataError(
+            "data.no_room",
+            f"the result cannot be tested in {path}",
+            why=error.strerror or str(error),
+            do=f"TMPDIR=OTHER {sturdis()} repair DIR, with room for the append-only file twice",
+        ) from error

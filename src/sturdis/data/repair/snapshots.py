@@ -1,0 +1,141 @@
+"""The RDB at the start of a base: intact, corrected with its checksum, or salvaged by record.
+
+Most of a damaged RDB is readable. Lost keys are named, and records whose database is ambiguous are
+not assigned to one: docs/decisions/repair.md#snapshots.
+"""
+
+import mmap
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+
+from sturdis.data.repair import regions
+from sturdis.model import servers
+from sturdis.model.aof.resp import Span
+from sturdis.model.rdb import checksum, correction, placement, salvage, writer
+from sturdis.model.rdb.checksum import Verdict
+from sturdis.model.rdb.placement import Evidence
+from sturdis.model.rdb.salvage import Loss, Salvage
+
+
+class BaseState(Enum):
+    """The condition of the base file."""
+
+    NONE = "there is none, and none is missing"
+    WHOLE = "whole"
+    MENDED = "its commands are repaired"
+    CORRECTED = "corrected with its checksum"
+    SALVAGED = "damaged; the records around the damage are kept"
+    DAMAGED = "damaged, and left out: no record can be read"
+    LOST = "lost"
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the base needs no repair."""
+        return self in (BaseState.NONE, BaseState.WHOLE)
+
+    @property
+    def lacks_records(self) -> bool:
+        """Whether some of its keys may be lost."""
+        return self in (BaseState.SALVAGED, BaseState.DAMAGED, BaseState.LOST)
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """An RDB after the repair."""
+
+    state: BaseState
+    end: int
+    """End offset of the RDB in the file; commands may follow it."""
+    found: Salvage | None = None
+    """The salvaged records; None if no salvage was needed."""
+
+    def chunks(self, text: bytes) -> Iterator[bytes]:
+        """Yield the repaired content, given the original file."""
+        if self.found is None:
+            return regions.slices(text, Span(0, self.end))
+        return writer.write(text, self.found)
+
+    @property
+    def missing(self) -> dict[int, int]:
+        """The number of lost keys by database, according to the RDB's size hints."""
+        if self.found is None:
+            return {}
+        return dict(self.found.announced - self.found.kept)
+
+
+_PRODUCTS = (b"redis-ver", b"valkey-ver")
+"""The names that an RDB's first AUX field can have."""
+
+_COMMANDS = re.compile(rb"\*[0-9]+\r\n|#TS:")
+
+
+def is_snapshot(name: str, head: bytes) -> bool:
+    """Return whether a file begins with an RDB, even a damaged one."""
+    if servers.format_of(head) is not None:
+        return True
+    if _COMMANDS.match(head):
+        return False
+    return name.endswith(".rdb") or (any(product in head[:64] for product in _PRODUCTS))
+
+
+def verify(text: bytes) -> Verdict:
+    """Verify an RDB. Commands after its end are a problem, even if the checksum matches."""
+    verdict = checksum.verify(text)
+    if checksum.hides_commands(text, verdict):
+        return replace(verdict, problem="commands follow the end of the RDB")
+    return verdict
+
+
+def examine(text: bytes, verdict: Verdict) -> Snapshot:
+    """Return an RDB's condition; if `text` is an mmap, correct it in place where possible."""
+    if verdict.intact:
+        return Snapshot(BaseState.WHOLE, verdict.end)
+    mapped: object = text
+    if isinstance(mapped, mmap.mmap) and correction.correct(mapped) is not None:
+        return Snapshot(BaseState.CORRECTED, checksum.verify(text).end)
+    return take_apart(text)
+
+
+def take_apart(text: bytes) -> Snapshot:
+    """Salvage the records of an RDB that no server loads."""
+    salvaged = salvage.salvage(text)
+    if not len(text):
+        return Snapshot(BaseState.LOST, 0, salvaged)
+    state = BaseState.SALVAGED if salvaged.runs or salvaged.doubtful else BaseState.DAMAGED
+    return Snapshot(state, salvaged.end, salvaged)
+
+
+def settled(
+    text: bytes,
+    snapshot: Snapshot,
+    seen: Collection[int],
+    *,
+    evidence: Evidence = placement.NO_EVIDENCE,
+) -> Snapshot:
+    """Assign a database to the keys whose SELECTDB was lost, or count them as lost.
+
+    Args:
+        text: The file.
+        snapshot: The result of `examine`.
+        seen: Databases that the increments select.
+        evidence: The keys that the increments write there, and what the user has specified.
+    """
+    if snapshot.found is None or not snapshot.found.doubtful:
+        return snapshot
+    written = {database: keys for database, keys in evidence.written.items() if database in seen}
+    salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written))
+    left_out = (
+        Loss(run.start, run.end, run.database, (), "its database is not known")
+        for stretch in salvaged.unplaced
+        for run in stretch.runs
+    )
+    losses = sorted((*salvaged.losses, *left_out), key=lambda loss: loss.start)
+    return replace(snapshot, found=replace(salvaged, losses=tuple(losses)))
+
+
+def lost_keys(losses: Sequence[Loss]) -> Counter[tuple[int, bytes]]:
+    """Return the readable key names in lost regions, with their databases."""
+    return Counter((loss.database, key) for loss in losses for key in loss.keys)

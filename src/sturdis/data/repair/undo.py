@@ -1,0 +1,120 @@
+"""Undoes the last repair: restores the files that the folder had before it.
+
+The current folder is backed up first, with everything written since the repair.
+"""
+
+import filecmp
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.access.local import signals
+from sturdis.data.repair import copies, markers, original
+from sturdis.data.repair.folder import RepairFolder
+from sturdis.data.repair.markers import REPAIRED
+from sturdis.errors import DataError
+from sturdis.model.aof import guard
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.commands import PLAIN, shell_command
+
+
+@dataclass(frozen=True)
+class Undone:
+    """The plan or result of an undo."""
+
+    folder: str
+    source: str
+    """The repair's backup; empty if there is no repair to undo."""
+    keep: str
+    """The path of the current folder's backup."""
+    done: bool = False
+
+
+def undo(
+    data: Path,
+    *,
+    agree: Callable[[Undone], bool],
+    keep: Path | None = None,
+    tell: Callable[[CopyProgress], None] = lambda _step: None,
+) -> Undone:
+    """Restore the backup of the last repair. A second call does nothing.
+
+    Args:
+        data: The folder that was repaired.
+        agree: Called before anything is changed; returns whether to continue.
+        keep: Where to back up the folder first; None: `<data>.before-undo-<time>`.
+        tell: Progress callback.
+
+    Raises:
+        DataError: The folder cannot be changed, or the copy is not there; nothing was changed.
+        FormatError: `format.newer`.
+    """
+    keep = keep or copies.free_copy_path(data.absolute(), "undo")
+    with signals.unwinding(), RepairFolder(data, keep) as folder:
+        folder.watch()
+        folder.require_writable()
+        if folder.is_unsettled():
+            folder.hold()
+            folder.settle()
+        backup = _last_backup(folder)
+        if backup is None:
+            return Undone(str(folder.path), "", str(keep))
+        source = _backup_aof(folder, backup)
+        files = {path.name: path for path in sorted(source.iterdir()) if copies.is_file(path)}
+        files.pop(REPAIRED, None)
+        manifest = files.pop(guard.MANIFEST, None)
+        new = {name: path for name, path in files.items() if _is_new(folder, name, path)}
+        plan = Undone(str(folder.path), str(source.parent), str(keep))
+        if not agree(plan):
+            return plan
+        folder.require_room(sum(path.stat().st_size for path in new.values()))
+        folder.hold()
+        folder.copy_whole(tell)
+        original.put_back(source.parent, folder.path)
+        content = manifest.read_bytes() if manifest else None
+        sources = {os.fsencode(name): path for name, path in new.items()}
+        folder.swap(content, set(files), sources, tell, undoes=True)
+        return Undone(plan.folder, plan.source, plan.keep, done=True)
+
+
+def _last_backup(folder: RepairFolder) -> Path | None:
+    """Return the last repair's backup; None if there is no repair to undo."""
+    if not os.path.lexists(folder.parts / REPAIRED):
+        return markers.unrecorded_copy(folder.path)
+    repaired = folder.repaired()
+    return None if repaired is None else Path(repaired.keep)
+
+
+def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
+    """Return the AOF folder in the backup, which may have been moved along with the data."""
+    for copy in (backup, folder.path.with_name(backup.name)):
+        if (copy / guard.FOLDER).is_dir():
+            return copy / guard.FOLDER
+    raise DataError(
+        "data.no_copy",
+        f"the backup from the repair of {folder.path} is missing",
+        why=f"{backup} is missing: it was moved or removed",
+        do=f"put it back there, then {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
+    )
+
+
+def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
+    """Return whether the folder lacks a file.
+
+    Raises:
+        DataError: `data.changed`: it has a different file of that name.
+    """
+    existing = folder.parts / name
+    if not existing.exists():
+        return True
+    if filecmp.cmp(existing, path, shallow=False):
+        return False
+    copy = shell_command("cp", "-a", str(path.parent.parent), str(folder.path))
+    move = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
+    raise DataError(
+        "data.changed",
+        f"{existing} differs from the file before the repair",
+        why="a server has given a new file the name of an old one",
+        do=f"{move} && {copy}",
+    )

@@ -1,0 +1,274 @@
+"""Parses the intact regions of an AOF into commands, and groups them into atomic units."""
+
+import itertools
+import operator
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from sturdis.model.aof import resp
+from sturdis.model.aof.scan import NAME_BYTES
+
+Words = Sequence[bytes]
+"""A command, its name first."""
+
+_BLOCK = 1 << 16
+"""Bytes that are split into lines at once."""
+
+_size_line = tuple(b"$%d" % size for size in range(4096)).__getitem__
+"""Return the `$LENGTH` line for a length; longer arguments take the slow path."""
+
+
+class Command(NamedTuple):
+    """One command, with its offsets."""
+
+    start: int
+    end: int
+    words: Words
+    name: bytes
+    """The name in upper case."""
+
+
+class Unit(NamedTuple):
+    """An atomic write: one command, or a transaction without its MULTI and EXEC."""
+
+    start: int
+    end: int
+    commands: tuple[Command, ...]
+    is_transaction: bool
+
+
+def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
+    """Yield the units of an intact region, without annotations."""
+    multi_start: int | None = None
+    queued: list[Command] = []
+    for command in commands(text, start, end):
+        if multi_start is None and command.name != b"MULTI":
+            yield Unit(command.start, command.end, (command,), is_transaction=False)
+        elif command.name == b"MULTI":
+            multi_start = command.start
+        elif command.name == b"EXEC":
+            yield Unit(multi_start or 0, command.end, tuple(queued), is_transaction=True)
+            multi_start, queued = None, []
+        else:
+            queued.append(command)
+
+
+def commands(text: bytes, start: int, end: int) -> Iterator[Command]:
+    """Yield the commands of an intact region."""
+    at = start
+    while at < end:
+        if batch := _parse_block(text[at : min(end, at + _BLOCK)], at):
+            yield from batch
+            at = batch[-1].end
+        if at < end and text[at : at + 1] == b"#":
+            at = _match_line(resp.ANNOTATION, text, at).end()
+        elif at < end:
+            command = _parse_command(text, at)
+            yield command
+            at = command.end
+
+
+def _parse_block(block: bytes, at: int) -> list[Command]:
+    """Return the leading commands of a block, up to one that needs the slow path.
+
+    Splitting at CRLF is several times faster than reading argument by argument. A line is an
+    argument if it has the length that the line before declares, which fails for one that contains a
+    CRLF.
+    """
+    lines = block.split(resp.CRLF)
+    last, line = len(lines) - 1, 0
+    parsed: list[Command] = []
+    while line < last and lines[line][:1] == b"*":
+        next_line = line + 1 + 2 * int(lines[line][1:])
+        if next_line > last:
+            break
+        words = lines[line + 2 : next_line : 2]
+        try:
+            if lines[line + 1 : next_line : 2] != list(map(_size_line, map(len, words))):
+                break
+        except IndexError:
+            break
+        end = at + sum(map(len, lines[line:next_line])) + 2 * (next_line - line)
+        parsed.append(Command(at, end, words, words[0].upper()))
+        at, line = end, next_line
+    return parsed
+
+
+def _parse_command(text: bytes, at: int) -> Command:
+    """Read one command, argument by argument."""
+    head = _match_line(resp.COUNT, text, at)
+    words, after = [], head.end()
+    for _ in range(int(head[1])):
+        length = _match_line(resp.LENGTH, text, after)
+        begin = length.end()
+        after = begin + int(length[1]) + len(resp.CRLF)
+        words.append(text[begin : after - len(resp.CRLF)])
+    return Command(at, after, words, words[0].upper())
+
+
+def written(*words: bytes) -> bytes:
+    """Encode a command in RESP, as servers write it."""
+    return b"*%d\r\n" % len(words) + b"".join(
+        b"$%d\r\n%b\r\n" % (len(word), word) for word in words
+    )
+
+
+def _match_line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
+    match = kind.match(text, at)
+    if match is None:
+        raise ValueError(f"byte {at} begins no command: the part is not whole")
+    return match
+
+
+MOST_OTHERS = 10_000
+"""Maximum number of unknown command names that are cached."""
+
+ARITIES: tuple[tuple[int, str], ...] = (
+    (-1, "FLUSHALL FLUSHDB"),
+    (1, "EXEC MULTI"),
+    (
+        -2,
+        (
+            "BITFIELD CLUSTER DEL DELEX FUNCTION GETEX INCREX LPOP PFADD PFCOUNT PFMERGE RPOP SORT "
+            "SPOP UNLINK VADD VREM VSETATTR XCFGSET XGROUP ZPOPMAX ZPOPMIN"
+        ),
+    ),
+    (2, "DECR GETDEL INCR PERSIST SELECT"),
+    (
+        -3,
+        (
+            "ARDEL ARINSERT BLPOP BRPOP BZPOPMAX BZPOPMIN COPY EXPIRE EXPIREAT HDEL LPUSH LPUSHX "
+            "MSET MSETNX PEXPIRE PEXPIREAT RPUSH RPUSHX SADD SDIFFSTORE SET SINTERSTORE SREM "
+            "SUNIONSTORE XDEL XSETID ZREM"
+        ),
+    ),
+    (
+        3,
+        (
+            "APPEND ARSEEK DECRBY DELIFEQ GETSET INCRBY INCRBYFLOAT MOVE PFDEBUG RENAME RENAMENX "
+            "RPOPLPUSH SETNX SWAPDB"
+        ),
+    ),
+    (
+        -4,
+        (
+            "ARDELRANGE ARMSET ARRING ARSET BITOP HMSET HSET LMPOP MSETEX RESTORE RESTORE-ASKING "
+            "XACK XTRIM ZADD ZDIFFSTORE ZINTERSTORE ZMPOP ZUNIONSTORE"
+        ),
+    ),
+    (
+        4,
+        (
+            "BRPOPLPUSH HINCRBY HINCRBYFLOAT HSETNX LREM LSET LTRIM PSETEX SETBIT SETEX "
+            "SETRANGE SMOVE ZINCRBY ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE"
+        ),
+    ),
+    (
+        -5,
+        (
+            "BLMPOP BZMPOP GEOADD GEORADIUSBYMEMBER HGETDEL HGETEX HPERSIST TRIMSLOTS XADD XDELEX "
+            "ZRANGESTORE"
+        ),
+    ),
+    (5, "LINSERT LMOVE XIDMPRECORD"),
+    (
+        -6,
+        "GEORADIUS HEXPIRE HEXPIREAT HPEXPIRE HPEXPIREAT HSETEX MIGRATE XACKDEL XAUTOCLAIM XCLAIM",
+    ),
+    (6, "BLMOVE"),
+    (-7, "XNACK XREADGROUP"),
+    (-8, "GEOSEARCHSTORE"),
+)
+"""Arities of the write commands and of SELECT, MULTI and EXEC.
+
+An arity counts the name too, and is a minimum if negative. The values are COMMAND's on Redis 7.0 to
+8.8 and Valkey 8.1 and 9.1. PFCOUNT is included because it caches its result in the key.
+"""
+
+KNOWN: dict[bytes, int] = {
+    name.encode(): words for words, names in ARITIES for name in names.split()
+}
+
+_COMMAND_NAME = re.compile(rb"[A-Z][A-Z0-9._|-]+")
+"""The form of server and module command names."""
+
+EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
+_MULTI_OR_EXEC = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
+
+NEAR = 1 << 20
+"""How far before damage to search for a command that is part of it, in bytes."""
+
+FEWEST = 2
+"""Occurrences from which an unknown command name counts as real: bit flips do not repeat."""
+
+
+class Others:
+    """Decides whether an unknown name is a real command, of a module or a newer server.
+
+    Such commands are kept, or a module's data would be lost; a server that lacks them rejects the
+    result. A name that occurs only once counts as damage in two cases: it differs from a known name
+    in one byte, or it directly precedes an invalid byte and lacks the dot of module commands. For
+    example, a partly overwritten MULTI may read MUATS.
+
+    Args:
+        text: The file.
+        arities: The known commands, as for `model/aof/scan.run`.
+    """
+
+    def __init__(self, text: bytes, arities: Mapping[bytes, int]) -> None:
+        self._text = text
+        self._arities = arities
+        self._verdicts: dict[bytes, bool] = {}
+        self._last: bytes | None = None
+        """The last name that was accepted."""
+
+    def __call__(self, name: bytes) -> bool:
+        """Return whether an upper-case name is a command."""
+        if name not in self._verdicts:
+            if len(self._verdicts) >= MOST_OTHERS:
+                self._verdicts.clear()
+            self._verdicts[name] = bool(_COMMAND_NAME.fullmatch(name)) and (
+                not self._is_one_byte_off(name) or self._recurs(name)
+            )
+        if self._verdicts[name]:
+            self._last = name
+        return self._verdicts[name]
+
+    def damaged_before(self, start: int, end: int) -> int | None:
+        """Return the offset of an unknown command that is part of the damage at `end`, if any.
+
+        It directly precedes the damage, or belongs to a transaction that lost its MULTI.
+
+        Args:
+            start: Offset at which the last scan began.
+            end: Offset of the damage, outside any transaction.
+        """
+        name, self._last = self._last, None
+        if name is None or b"." in name or len(name) >= NAME_BYTES or self._recurs(name):
+            return None
+        floor = max(start, end - NEAR)
+        for head in self._find_headers(name, self._text[floor:end]):
+            at = floor + head.start()
+            after = next(commands(self._text, at, end)).end
+            lost_its_multi = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
+                self._text, after, end
+            )
+            return at if after == end or lost_its_multi else None
+        return None
+
+    def _is_one_byte_off(self, name: bytes) -> bool:
+        return any(
+            len(known) == len(name) and sum(map(operator.ne, known, name)) == 1
+            for known in self._arities
+        )
+
+    def _recurs(self, name: bytes) -> bool:
+        heads = self._find_headers(name, self._text)
+        return len(list(itertools.islice(heads, FEWEST))) == FEWEST
+
+    def _find_headers(self, name: bytes, text: bytes) -> Iterator[re.Match[bytes]]:
+        """Find the header of each command with this name."""
+        return re.finditer(
+            rb"\*[1-9][0-9]{0,6}\r\n\$%d\r\n(?i:%b)\r\n" % (len(name), re.escape(name)), text
+        )

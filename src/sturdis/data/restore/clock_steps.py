@@ -1,0 +1,116 @@
+"""Maps a time to a restore point when the archiver's clock was set back at some time.
+
+The times in the archive are then not those of the writes: docs/decisions/archive.md#clocks.
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import takewhile
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from sturdis.access.local import clock
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain, SegmentHead, SnapshotRecord, shown_time
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.writer import stamps
+from sturdis.data.archive.stream.writer.stamps import TOLERANCE_MS, Stamp
+from sturdis.data.restore.plan import AtOffset, AtTime
+from sturdis.errors import suppress_codes
+from sturdis.text.invocation import sturdis
+
+
+class _Point(Struct, frozen=True):
+    """The end of a segment, or the start of a chain."""
+
+    stamp: Stamp
+    at: AtOffset
+
+    @property
+    def option(self) -> str:
+        return f"--to {layout.position(self.at.history, self.at.offset)}"
+
+
+def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTime | AtOffset, str]:
+    """Return the point that a time most likely means, and a warning if there is any doubt.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    time_ms, now_ms = wanted.time_ms, clock.now_ms()
+    restorable = encryption.openable(store, [chain for chain in chains if chain.snapshots])
+    steps = stamps.steps(store)
+    before, after = _around(store, restorable, time_ms)
+    for step in reversed(steps):
+        # The times catch up with the clock well within twice the step.
+        is_within = step.clock_ms <= time_ms <= 2 * step.time_ms - step.clock_ms
+        if is_within and (later := _by_clock(store, restorable, step, time_ms)):
+            warning = (
+                f"the archiver's clock was set back from {shown_time(step.time_ms)} to "
+                f"{shown_time(step.clock_ms)}, so it read {shown_time(time_ms)} twice"
+            )
+            if before is not None and before.stamp.time_ms > step.clock_ms:
+                return (
+                    wanted,
+                    f"{warning}; this is the first time, and {later.option} is the second",
+                )
+            alternative = f", and {before.option} is the first" if before else ""
+            return later.at, f"{warning}; this is the second time{alternative}"
+    known_ms = next((step.clock_ms for step in steps if step.clock_ms > time_ms), now_ms)
+    if after is not None and time_ms <= known_ms < after.stamp.time_ms - TOLERANCE_MS:
+        return wanted, (
+            f"the archiver's clock was ahead: the next writes have the time "
+            f"{shown_time(after.stamp.time_ms)}, and may have been made before "
+            f"{shown_time(time_ms)}. They are left out; `{sturdis()} archive log` shows their "
+            "positions"
+        )
+    return wanted, ""
+
+
+def _around(
+    store: Store, restorable: Sequence[Chain], time_ms: int
+) -> tuple[_Point | None, _Point | None]:
+    """Return the last point up to a time of the archive, and the first one after it."""
+    before = None
+    for point in _points(store, restorable, time_ms):
+        if point.stamp.time_ms > time_ms:
+            return before, point
+        before = point
+    return before, None
+
+
+def _by_clock(
+    store: Store, restorable: Sequence[Chain], step: Stamp, time_ms: int
+) -> _Point | None:
+    """Return the last point after a clock step at which the clock read `time_ms` or less.
+
+    Return None if there is none, or if the archive's times matched the clock again by then.
+    """
+    later = (point for point in _points(store, restorable, step.time_ms) if point.stamp >= step)
+    last = None
+    for last in takewhile(lambda point: point.stamp.clock_ms <= time_ms, later):
+        if not last.stamp.is_ahead:
+            return None
+    return last
+
+
+def _points(store: Store, restorable: Sequence[Chain], since_ms: int) -> Iterator[_Point]:
+    """Yield the intact points in order, beginning at or shortly before a time of the archive."""
+    begun = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
+    for chain in restorable[max(0, begun - 1) :]:
+        start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)
+        last_ms = chain.snapshots[0].time_ms
+        if not start:
+            with suppress_codes("archive.damaged"):
+                record = segments.read_record(store, chain, chain.snapshots[0])
+                yield _point(record, record.offset)
+        for segment in segments.read_intact(store, replace(chain, segments=chain.segments[start:])):
+            if segment.head.time_ms > last_ms:  # an end marker repeats the time before it
+                last_ms = segment.head.time_ms
+                yield _point(segment.head, segment.head.end)
+
+
+def _point(header: SegmentHead | SnapshotRecord, offset: int) -> _Point:
+    clock_ms = header.time_ms if header.clock_ms is UNSET else header.clock_ms
+    return _Point(Stamp(header.time_ms, clock_ms), AtOffset(offset, header.history))

@@ -1,0 +1,279 @@
+"""Downloads and verifies the objects of a restore point, as the files of an append-only folder.
+
+The server loads them meanwhile: docs/decisions/archive.md#loading-while-it-is-fetched.
+"""
+
+import contextlib
+import mmap
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import hiredis
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Segment, SnapshotRecord
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.translation import Translator
+from sturdis.data.restore import plan
+from sturdis.data.restore.plan import Selection
+from sturdis.errors import ArchiveError
+from sturdis.model.aof import guard, resp
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+
+BASE, INCREMENT = b"appendonly.aof.1.base.rdb", b"appendonly.aof.1.incr.aof"
+MANIFEST = Manifest(
+    (ManifestEntry(BASE, 1, FileKind.BASE), ManifestEntry(INCREMENT, 1, FileKind.INCREMENT))
+)
+
+GATE = b"gate"
+LOADED = Manifest(
+    (
+        ManifestEntry(BASE, 1, FileKind.BASE),
+        ManifestEntry(GATE, 1, FileKind.INCREMENT),
+        ManifestEntry(INCREMENT, 2, FileKind.INCREMENT),
+    )
+)
+"""The manifest during the download. The server blocks on `GATE` until the AOF is complete."""
+
+FASTEST = 300_000_000
+"""The assumed top speed, in bytes per second, at which a server loads a snapshot.
+
+Jobs of 1 kB load at 250 MB/s, larger ones faster. A server that overtakes the download is
+restarted, so a wrong guess only costs time.
+"""
+
+HEAD_START = 1 << 25
+"""Bytes to download before the server starts, since neither rate is steady."""
+
+FEED_BYTES = 1 << 14
+"""Bytes fed to hiredis at once. It moves the rest of its buffer after each kilobyte parsed."""
+
+Tell = Callable[[CopyProgress], None]
+
+
+class Fetched(Struct, frozen=True):
+    """The restore point that a download has reached."""
+
+    record: SnapshotRecord
+    """The record of its snapshot."""
+    position: str
+    time_ms: int
+    """The time of its last write."""
+    segments: int
+    is_latest: bool
+    """Whether the archive has nothing later."""
+    left_out: tuple[str, ...] = ()
+    """Keys and other data that only a newer server can hold, and that the files lack."""
+    idempotent_streams: tuple[str, ...] = ()
+    """Streams that the files hold without the records of XADD IDMP."""
+
+
+class Fetching:
+    """A download into files that a server can start to load before they are complete.
+
+    Raises:
+        ArchiveError: An object is damaged; `archive.moment` names the last point before it.
+        OSError: The files cannot be written.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        selection: Selection,
+        parts: Path,
+        tell: Tell,
+        *,
+        for_any_user: bool = False,
+    ) -> None:
+        """Download enough of the snapshot for a server to start.
+
+        Args:
+            store: The archive's store.
+            selection: The objects of the restore point.
+            parts: The folder of the files, which is empty.
+            tell: Called with the progress.
+            for_any_user: Whether the files must load whatever the user `default` may do.
+        """
+        self._for_any_user = for_any_user
+        self._translator: Translator | None = None
+        self._store, self._selection, self._parts, self._tell = store, selection, parts, tell
+        self.record = segments.read_record(store, selection.chain, selection.snapshot)
+        (parts / guard.MANIFEST).write_bytes(LOADED.write())
+        (parts / os.fsdecode(INCREMENT)).touch()  # the server looks for all files first
+        self._snapshot, begin = self._write_snapshot(), time.monotonic()
+        for done in self._snapshot:
+            if is_ahead(done, self.record.size, time.monotonic() - begin):
+                break
+
+    @property
+    def is_translated(self) -> bool:
+        """Whether the files are rewritten for the embedded server."""
+        return self._translator is not None
+
+    def finish_snapshot(self) -> Path:
+        """Download the rest of the snapshot, and return its path."""
+        for _done in self._snapshot:
+            pass
+        return self._parts / os.fsdecode(BASE)
+
+    def translate(self) -> None:
+        """Rewrite the snapshot for the embedded server; `finish` then translates the stream.
+
+        Raises:
+            ValueError: The snapshot has an unknown type; also `IndexError`.
+        """
+        base, self._translator = self.finish_snapshot(), Translator()
+        with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            base.unlink()
+            with base.open("xb") as translated:
+                for chunk in self._translator.snapshot(data):
+                    translated.write(chunk)
+                    done = min(translated.tell(), len(data))
+                    self._tell(CopyProgress("translating the snapshot", done, len(data)))
+
+    def finish(self) -> Fetched:
+        """Download the rest of the snapshot, and the stream up to the restore point."""
+        self.finish_snapshot()
+        translator, total = self._translator, sum(part.count for part in self._selection.segments)
+        with (self._parts / os.fsdecode(INCREMENT)).open("wb") as increment:
+            increment.write(translator.after_snapshot() if translator else b"")
+            for body, fetched in follow(self._store, self._selection, self.record):
+                if translator:
+                    increment.write(translator.stream(body))
+                else:
+                    increment.write(without_transactions(body) if self._for_any_user else body)
+                self._tell(CopyProgress("fetching later writes", fetched.segments, total))
+        if translator is None:
+            return fetched
+        streams = translator.idempotent_streams()
+        return replace(fetched, left_out=translator.left_out(), idempotent_streams=streams)
+
+    def _write_snapshot(self) -> Iterator[int]:
+        """Write the base file, and yield its size after each chunk."""
+        chain, place, done = self._selection.chain, self._selection.snapshot, 0
+        with (self._parts / os.fsdecode(BASE)).open("xb") as base:
+            for chunk in segments.read_snapshot(self._store, chain, place, self.record):
+                base.write(chunk)
+                done += len(chunk)
+                self._tell(CopyProgress("fetching the snapshot", done, self.record.size))
+                yield done
+
+
+def without_transactions(body: bytes) -> bytes:
+    """Strip MULTI and EXEC from a part of the stream that holds only complete commands.
+
+    A server that loads a transaction skips what its user `default` may not run:
+    docs/decisions/persistence.md#transactions-at-a-restart.
+    """
+    if resp.MULTI not in body:
+        return body
+    reader, commands = hiredis.Reader(), []
+    for start in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
+        reader.feed(body[start : start + FEED_BYTES])
+        while words := reader.gets():
+            if len(words) > 1 or words[0].upper() not in (b"MULTI", b"EXEC"):
+                commands.append(hiredis.pack_command(tuple(words)))
+    return b"".join(commands)
+
+
+def is_ahead(done: int, size: int, seconds: float) -> bool:
+    """Return whether the download of a snapshot will end before a server could load it.
+
+    Args:
+        done: Bytes downloaded.
+        size: Bytes in all.
+        seconds: Time so far.
+    """
+    return done >= HEAD_START and (size - done) * seconds / done <= size / FASTEST
+
+
+@contextlib.contextmanager
+def gate(path: Path) -> Iterator[Callable[[], None]]:
+    """Block a server that opens `path` until the yielded function is called.
+
+    The file is a pipe, which has no size: a server takes it for an empty increment.
+    """
+    os.mkfifo(path, 0o600)
+    with contextlib.ExitStack() as descriptors:
+
+        def release() -> None:
+            # Open a reader first: a writer alone would block if the server has exited.
+            for flags in (os.O_RDONLY | os.O_NONBLOCK, os.O_WRONLY):
+                descriptors.callback(os.close, os.open(path, flags | os.O_CLOEXEC))
+
+        yield release
+    path.unlink(missing_ok=True)  # an AOF rewrite removes it
+
+
+def follow(
+    store: Store, selection: Selection, record: SnapshotRecord
+) -> Iterator[tuple[bytes, Fetched]]:
+    """Yield the stream from the snapshot to the restore point, with each part's position.
+
+    The first part is empty, and ends at the snapshot.
+
+    Raises:
+        ArchiveError: `archive.moment`: an object is damaged; the last point before it is named.
+    """
+    position = layout.position(record.history, record.offset)
+    fetched = Fetched(record, position, record.time_ms, 0, selection.reaches_end)
+    yield b"", fetched
+    for segment in _segments(store, selection, record):
+        body, fetched = _up_to_point(segment, selection, fetched)
+        yield body, fetched
+        if not fetched.is_latest and not body:
+            return
+
+
+def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
+    """Return the segment that contains the restore point, and its bytes after that point.
+
+    Args:
+        store: The archive's store.
+        selection: The objects of a restore point that is an offset after the snapshot.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    until = selection.until_offset or 0
+    last_object = segments.read_segments(store, selection.chain, selection.segments[-1:])
+    (last,) = deque((segment for segment in last_object if segment.head.start < until), maxlen=1)
+    return last, last.body[last.prefix + until - last.head.start :]
+
+
+def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Iterator[Segment]:
+    chain, first = selection.chain, selection.snapshot
+    last_ms = first.time_ms
+    try:
+        for segment in segments.read_chained(
+            store, chain, selection.segments, first.number, record.link
+        ):
+            yield segment
+            last_ms = segment.head.time_ms
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        raise plan.before_damage(error, last_ms) from error
+
+
+def _up_to_point(segment: Segment, selection: Selection, before: Fetched) -> tuple[bytes, Fetched]:
+    """Return a segment up to the restore point, ending with a complete command or transaction."""
+    head, until = segment.head, selection.until_offset
+    is_later = selection.until_ms is not None and head.time_ms > selection.until_ms
+    if is_later or (until is not None and head.start >= until):
+        return b"", replace(before, is_latest=False)
+    body, end = segment.body, head.end
+    if until is not None and until < head.end:
+        pending = wire.Pending(0, 0)
+        pending.feed(body[: segment.prefix + until - head.start])
+        body, end = body[: pending.end], head.start + pending.end - segment.prefix
+    is_latest = before.is_latest and end == head.end
+    position = layout.position(head.history, end)
+    return body, Fetched(before.record, position, head.time_ms, before.segments + 1, is_latest)

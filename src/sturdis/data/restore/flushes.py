@@ -1,0 +1,81 @@
+"""Decides which flush `before:flushall` means: the last one that deleted jobs."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+
+from msgspec import Struct
+
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.parsing import Unit, Write
+
+Identity = tuple[str, int, int | None]
+"""The position of a flush and its database; a transaction may flush several."""
+
+_BETWEEN_DATABASES = (b"COPY", b"MOVE", b"SWAPDB")
+
+
+class Passed(Struct, frozen=True):
+    """A flush that was not chosen."""
+
+    event: Event
+    deleted_jobs: bool | None
+    """Whether it deleted jobs; None if that was not checked."""
+
+
+def choose(
+    flushes: Sequence[Event],
+    deleted_jobs: Callable[[Event], bool],
+    known_empty: Callable[[], Iterable[Identity]],
+) -> tuple[int, list[Passed]]:
+    """Return the index of the last flush that deleted jobs, and the flushes passed over.
+
+    If none deleted jobs, the last flush is chosen.
+
+    Args:
+        flushes: Oldest first.
+        deleted_jobs: Checks the data before a flush, which costs a restore.
+        known_empty: Returns the flushes known to have deleted no jobs, by reading the stream.
+    """
+    last = len(flushes) - 1
+    empty = cache(lambda: frozenset(known_empty()))
+
+    def has_deleted_jobs(index: int) -> bool:
+        flush = flushes[index]
+        is_empty = index < last and (flush.history, flush.offset, flush.db) in empty()
+        return not is_empty and deleted_jobs(flush)
+
+    match = next(filter(has_deleted_jobs, reversed(range(len(flushes)))), None) if last else last
+    chosen = last if match is None else match
+    return chosen, [
+        Passed(flush, False if match is None or index > match else None)
+        for index, flush in enumerate(flushes)
+        if index != chosen
+    ]
+
+
+def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
+    """Yield the flushes of a chain whose databases have had no job since an earlier flush."""
+    flushed: set[int | None] = set()  # None: all databases
+    refilled: set[int] = set()
+    for unit in units:
+        for write in unit.writes:
+            db, name, _words = write
+            if name == b"FLUSHALL":
+                if None in flushed and not refilled:
+                    yield unit.history, unit.offset, None
+                flushed, refilled = {None}, set()
+            elif name == b"FLUSHDB":
+                if flushed & {None, db} and db not in refilled:
+                    yield unit.history, unit.offset, db
+                flushed.add(db)
+                refilled.discard(db)
+            elif name in _BETWEEN_DATABASES:
+                flushed = set()
+            elif _may_add_job(write):
+                refilled.add(db)
+
+
+def _may_add_job(write: Write) -> bool:
+    """Every release of Bull and BullMQ writes `timestamp` into the hash of a new job."""
+    _db, name, words = write
+    return name == b"RESTORE" or (name in (b"HSET", b"HMSET") and b"timestamp" in words[2::2])

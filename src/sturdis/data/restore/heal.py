@@ -1,0 +1,109 @@
+"""Restores the data folder of `up --archive` if it is found empty."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from sturdis.access.local import archives, data_folder, members
+from sturdis.access.local.archives import KnownArchive
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import damage
+from sturdis.data.restore import run
+from sturdis.data.restore.plan import AfterDamageError, Latest
+from sturdis.data.restore.run import Restored, RestoreRequest
+from sturdis.errors import ArchiveError
+from sturdis.model.aof import guard
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.commands import PLAIN
+
+
+def heal(
+    folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
+) -> Restored | None:
+    """Restore the latest point of an archive into a data folder without data.
+
+    Args:
+        folder: The data folder; one with data is left alone, whatever the store says.
+        address: The store's address.
+        tell: Called with the progress.
+        server: The scratch server; None picks an installed one.
+
+    Returns:
+        None if there was nothing to restore.
+
+    Raises:
+        ArchiveError: `archive.not_ours`; `archive.none`: it has vanished; the store cannot be
+            reached, and a server that started empty would look healthy.
+        DataError: As for `restore`.
+    """
+    if (folder / guard.FOLDER).exists():
+        return None
+    store = open_store(address)
+    known = archives.recall(folder)
+    if known and known.store == str(store) and not store.objects():
+        raise ArchiveError(
+            "archive.none",
+            f"{folder} has no data, and its archive is gone",
+            why=f"a server on it was archived at {store}, and nothing is there now",
+            do="mount its disk or put it back, and try again; another --archive begins anew",
+        )
+    restorable = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    if not restorable:
+        return None
+    latest = KnownArchive(str(store), restorable[-1])
+    if known != latest:
+        raise _not_ours(folder, address, was_here=known is not None and known.store == str(store))
+    try:
+        restored = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+    except ArchiveError as error:
+        if error.code not in damage.CODES:
+            raise
+        raise _damaged(folder, address, server, error) from error
+    archives.remember(folder, latest)
+    return restored
+
+
+def heal_group(
+    folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
+) -> Restored | None:
+    """Run `heal` on the first server of a Sentinel group, if no server has data."""
+    servers = [folder / name for name in members.SERVERS]
+    if any((path / guard.FOLDER).exists() for path in (folder, *servers)):
+        return None
+    with data_folder.refusing(folder):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return heal(servers[0], address, tell, server)
+
+
+def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError) -> ArchiveError:
+    """Return the error for damage. An earlier point needs consent, as its jobs may have run."""
+    into = ("--into", str(folder), *(("--server", server) if server else ()))
+    if isinstance(error, AfterDamageError):
+        why = error.why
+        restore = PLAIN.sturdis("restore", address, "--to", shown_time(error.last_ms), *into)
+        do = f"{restore}    restores the last point before it"
+    else:
+        why = f"{error.what}: {error.why}"
+        restore = PLAIN.sturdis("restore", address, "--to", "TIME", *into)
+        do = f"{PLAIN.sturdis('archive', 'verify', address)}    shows what is intact; {restore}"
+    return ArchiveError(
+        error.code,
+        f"{folder} has no data, and the latest point of its archive cannot be restored",
+        why=why,
+        do=f"{do}; then run this again",
+    )
+
+
+def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
+    restore = PLAIN.sturdis("restore", address, "--into", str(folder))
+    if was_here:  # the latest point is of a later server
+        chains = PLAIN.sturdis("archive", "list", address)
+        restore = f"{chains}    shows the range of each server; then {restore} --to TIME"
+    return ArchiveError(
+        "archive.not_ours",
+        f"{folder} is empty, and {address} holds data",
+        why="the last server that wrote there was not the one of this folder, as far as is known: "
+        "the jobs of a server that runs elsewhere would run twice",
+        do=f"{restore}, or name an empty store",
+    )

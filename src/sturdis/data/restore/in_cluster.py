@@ -1,0 +1,179 @@
+"""Runs a `restore` or `archive` command in a temporary pod beside a deployment."""
+
+import secrets
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+from sturdis.access.kubernetes import streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.local import clock, signals
+from sturdis.errors import ArchiveError, ClusterError
+from sturdis.model.manifests import DEPLOYMENT, POD, STATEFUL_SET, Manifest, Ref
+from sturdis.model.render import pod_scripts, task_pod
+from sturdis.model.render.task_pod import Archived
+from sturdis.model.spec import Spec
+from sturdis.model.spec.rules import archive_advice
+
+START_SECONDS = 300.0
+"""Longest wait for the pod: a new node may have to start, and pull both images."""
+
+POLL_SECONDS = 0.2
+
+LIST_SECONDS = 30.0
+
+STARTING = ("ContainerCreating", "PodInitializing")
+"""Kubernetes waiting reasons that are normal while a container starts."""
+
+
+@dataclass(frozen=True)
+class Task:
+    """A pod that is ready for its command."""
+
+    cluster: Cluster
+    pod: Ref
+    archived: Archived
+    image: str
+    """The Sturdis image that the pod runs."""
+
+    def run(
+        self,
+        words: Sequence[str],
+        stdin: int,
+        wrote: Callable[[int, bytes], None],
+        *,
+        terminal: bool,
+    ) -> int:
+        """Run `sturdis WORDS`, and return its exit status; arguments as for `attach_program`.
+
+        Raises:
+            ClusterError: The user may not do that, or the connection broke.
+        """
+        return streams.attach_program(
+            self.cluster, self.pod, task_pod.CONTAINER, task_pod.command(words),
+            given=stdin, wrote=wrote, last=b"", terminal=terminal,
+        )  # fmt: skip
+
+    def save_new_ids(self, folder: Path, stdin: int) -> None:
+        """Download the lists of job ids that a restore reassigned, before the pod is deleted.
+
+        `stdin` is a pipe that is at EOF.
+
+        Raises:
+            ClusterError: As for `run`, or a list cannot be read.
+            OSError: A list cannot be written.
+        """
+        listing = ["sh", "-c", f"ls {task_pod.NEW_IDS}*"]
+        result = streams.run_program(
+            self.cluster, self.pod, task_pod.CONTAINER, listing, seconds=LIST_SECONDS
+        )
+        for path in result.out.decode().split():
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._copy(path, folder / PurePosixPath(path).name, stdin)
+
+    def _copy(self, path: str, copy: Path, stdin: int) -> None:
+        with copy.open("xb") as file:
+
+            def write(channel: int, data: bytes) -> None:
+                if channel == streams.STDOUT:
+                    file.write(data)
+
+            status = streams.attach_program(
+                self.cluster, self.pod, task_pod.CONTAINER, ["cat", path],
+                given=stdin, wrote=write, last=b"", terminal=False,
+            )  # fmt: skip
+        if status:
+            why = f"{path} cannot be read"
+            raise streams.exec_failed(self.cluster.commands, self.pod, task_pod.CONTAINER, why)
+
+
+@contextmanager
+def task(
+    cluster: Cluster, spec: Spec, environ: Mapping[str, str], *, with_server: bool
+) -> Iterator[Task]:
+    """Start a pod like the archiver's, and delete it when the block ends.
+
+    Args:
+        cluster: The cluster.
+        spec: Names the deployment; all else is read from its objects.
+        environ: Variables for the command.
+        with_server: Whether the pod gets the deployment's server program, and memory for its data.
+
+    Raises:
+        ArchiveError: `archive.none`: the deployment has no archiver.
+        ClusterError: The pod is refused, or does not start.
+    """
+    name = pod_scripts.archive_name(spec)
+    archiver = cluster.get(Ref(DEPLOYMENT, name, spec.namespace))
+    if archiver is None:
+        raise _not_archived(cluster, spec, f"there is no deployment/{name}")
+    servers = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) if with_server else None
+    if with_server and servers is None:
+        raise _not_archived(cluster, spec, f"there is no statefulset/{spec.name}")
+    ref = Ref(POD, f"{name}-{secrets.token_hex(3)}", spec.namespace)
+    manifest = task_pod.pod(ref.name, archiver, servers, environ)
+    try:
+        cluster.apply(manifest)
+        _await_running(cluster, ref)
+        image = manifest["spec"]["containers"][0]["image"]
+        yield Task(cluster, ref, task_pod.archived_by(archiver), image)
+    finally:
+        with signals.ignored(), suppress(ClusterError):  # else it ends by itself, after hours
+            cluster.delete(ref)
+
+
+def _await_running(cluster: Cluster, ref: Ref) -> None:
+    end = time.monotonic() + START_SECONDS
+    while (pod := cluster.get(ref)) is not None and _phase(pod) != "Running":
+        if why := failure(pod):
+            raise _not_started(cluster, ref, why)
+        if time.monotonic() > end:
+            conditions = (pod.get("status") or {}).get("conditions") or ()
+            messages = (
+                condition["message"] for condition in conditions if condition.get("message")
+            )
+            raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f} s have passed"))
+        clock.sleep(POLL_SECONDS)
+    if pod is None:
+        raise _not_started(cluster, ref, "it was deleted")
+
+
+def failure(pod: Manifest) -> str:
+    """Return why a pod cannot start; empty if it still may."""
+    status = pod.get("status") or {}
+    for container in (
+        *status.get("initContainerStatuses", ()),
+        *status.get("containerStatuses", ()),
+    ):
+        waiting, ended = (container["state"].get(kind) or {} for kind in ("waiting", "terminated"))
+        if waiting.get("reason", STARTING[0]) not in STARTING or ended.get("exitCode"):
+            state = waiting or ended
+            return f"{container['name']}: {state.get('reason')}: {state.get('message', '')}".strip(
+                ": \n"
+            )
+    return status.get("message", "it has ended") if _phase(pod) in ("Failed", "Succeeded") else ""
+
+
+def _phase(pod: Manifest) -> str:
+    return str((pod.get("status") or {}).get("phase", ""))
+
+
+def _not_started(cluster: Cluster, ref: Ref, why: str) -> ClusterError:
+    return ClusterError(
+        "cluster.refused",
+        f"pod/{ref.name}, which was to run the command, did not start; nothing was changed",
+        why=why,
+        do=f"{cluster.commands.kubectl('get', 'events')}    may say more",
+    )
+
+
+def _not_archived(cluster: Cluster, spec: Spec, why: str) -> ArchiveError:
+    return ArchiveError(
+        "archive.none",
+        f"no archived deployment is in namespace {spec.namespace} of {cluster.name}",
+        why=why,
+        do=f"name its namespace with -n NAMESPACE; or {archive_advice(spec)}, and "
+        f"{cluster.commands.sturdis('apply')}",
+    )

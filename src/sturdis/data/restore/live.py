@@ -1,0 +1,292 @@
+"""Copies a restored data set into a running server that is empty and has no clients."""
+
+import time
+from collections.abc import Callable, Sequence
+
+from sturdis.access.local import clock, signals
+from sturdis.access.redis import client, fallbacks, keyspace
+from sturdis.access.redis.client import Link, ask, steps
+from sturdis.access.redis.foreign import ForeignChanges
+from sturdis.data.migrate import copying, functions
+from sturdis.data.migrate.copying import Dialect
+from sturdis.data.migrate.observed import FIELDS_EXPIRE
+from sturdis.data.repair.jobs import Resolution
+from sturdis.data.restore.jobs import drop_staging
+from sturdis.data.restore.swap import MARK, STAGING, is_spare
+from sturdis.data.restore.transfer import KeyLog, Transfer, in_use, require
+from sturdis.errors import TargetError
+from sturdis.model import replies, servers
+from sturdis.model.address import Address
+from sturdis.model.aof import stamp
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import ErrorReply, text
+from sturdis.model.servers import Release
+from sturdis.text.units import printable
+
+AT_ONCE = 200
+"""Keys deleted per transaction when a failed copy is undone."""
+
+LINGER_SECONDS = 3.0
+"""How long a server may still list a connection that we have closed.
+
+Proxies and port-forward are slow to pass on a disconnect.
+"""
+
+
+def require_unused(link: Link, address: Address) -> None:
+    """Refuse a server that has keys, or clients that could take jobs while they arrive.
+
+    Raises:
+        TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
+    """
+    keyspace_info = client.info(link, "keyspace")
+    if isinstance(keyspace_info, Unseen):
+        raise _not_visible(address, keyspace_info.reason)
+    other_clients = _other_clients(link, address)
+    require_no_eviction(link, address)
+    if databases := [name for name in keyspace_info if name[:2] == "db"]:
+        raise in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
+    if count_libraries(link):
+        raise in_use(address, "it has functions", "an empty server")
+    end = time.monotonic() + LINGER_SECONDS
+    while other_clients and time.monotonic() < end:
+        clock.sleep(0.1)
+        other_clients = _other_clients(link, address)
+    if other_clients:
+        why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"
+        raise in_use(address, why, "stopped workers and producers")
+
+
+def _other_clients(link: Link, address: Address) -> int:
+    clients = link.call("CLIENT", "LIST", "TYPE", "normal")
+    if isinstance(clients, ErrorReply):
+        if (counted := fallbacks.other_connections(link)) is None:
+            raise _not_visible(address, clients.text)
+        return counted
+    return max(0, sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1)
+
+
+def _not_visible(address: Address, why: str) -> TargetError:
+    return TargetError(
+        "target.not_allowed",
+        f"whether {address} is empty and unused cannot be seen",
+        why=why,
+        do="name a user who may INFO, CLIENT LIST, RESTORE and UNLINK",
+    )
+
+
+def require_no_eviction(link: Link, address: Address) -> None:
+    """Raise `target.refused` for a server that may evict keys."""
+    memory = client.info(link, "memory")
+    fields = {} if isinstance(memory, Unseen) else memory
+    policy = fields.get("maxmemory_policy", "noeviction")
+    if policy != "noeviction" and fields.get("maxmemory", "0") != "0":
+        raise TargetError(
+            "target.refused",
+            f"{address} may delete what is restored",
+            why=f"maxmemory-policy is {policy}",
+            do="set maxmemory-policy noeviction there, or restore into a folder: --into DIR",
+        )
+
+
+def marked_databases(link: Link) -> dict[int, bool]:
+    """Map each database marked by `restore --replace` to whether it is a staging database."""
+    marked = {}
+    for listed in keyspace.databases(link):
+        db = link.db if listed is None else listed
+        _selected, legacy_mark, mark = ask(
+            link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)]
+        )
+        if legacy_mark or mark is not None:
+            marked[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
+    ask(link, [("SELECT", link.db)])
+    return marked
+
+
+def staging_databases(link: Link) -> set[int]:
+    """Return the databases in which `restore --replace` is, or was, staging keys."""
+    return {db for db, is_unused in marked_databases(link).items() if is_unused}
+
+
+def leftovers(link: Link) -> list[Resolution]:
+    """Return the commands that remove what an unfinished `restore --replace` has written."""
+    marked = marked_databases(link)
+    in_use = [db for db, is_unused in marked.items() if not is_unused]
+    unmarks = [Resolution(db, (b"DEL", MARK), "it is no key of the application") for db in in_use]
+    return [*drop_staging(marked.keys() - in_use), *unmarks]
+
+
+def count_libraries(link: Link) -> int:
+    """Return the number of a server's function libraries, without Sturdis' position stamp."""
+    libraries = link.call("FUNCTION", "LIST")
+    return len(libraries) - _has_stamp(link) if isinstance(libraries, tuple) else 0
+
+
+def _has_stamp(link: Link) -> bool:
+    reply = link.call(*stamp.READ)
+    return isinstance(reply, tuple) and bool(reply)
+
+
+def release_at(link: Link) -> Release | None:
+    """Return a server's release; None if INFO is refused or it only imitates Redis."""
+    fields = client.info(link, "server")
+    if isinstance(fields, Unseen) or servers.other_product(fields):
+        return None
+    return servers.release_of(*servers.told(fields))
+
+
+def dialect_for(source: Link, target: Release | None, address: Address) -> Dialect | None:
+    """Return the dialect for copying keys by value; None if DUMP and RESTORE will work.
+
+    Raises:
+        TargetError: `target.refused`: the target cannot hold something that the source has.
+    """
+    release = release_at(source)
+    if target is None or release is None or servers.accepts_dump(target, release):
+        return None
+    keyspace_info = client.info(source, "keyspace")
+    fields_expire = not isinstance(keyspace_info, Unseen) and replies.fields_expire(keyspace_info)
+    if fields_expire and target.version[:2] < FIELDS_EXPIRE[target.product]:
+        raise _cannot_hold(address, f"hash fields have an expiry, which {target} does not know")
+    if target.too_old and count_libraries(source):
+        raise _cannot_hold(address, f"there are functions, which {target} does not know")
+    for db in keyspace.databases(source):
+        with keyspace.selected(source, db):
+            for keys in steps(source):
+                kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
+                for key, kind in zip(keys, kinds, strict=True):
+                    if kind not in copying.FIRST and kind != "none":
+                        problem = f"{printable(text(key))} has the type {kind}"
+                        raise _cannot_hold(address, f"{problem}, which only DUMP can copy")
+    return Dialect(fields_expire, before_7=target.too_old)
+
+
+def _cannot_hold(address: Address, why: str) -> TargetError:
+    return TargetError(
+        "target.refused",
+        f"{address} cannot hold what the archive has; nothing was written",
+        why=why,
+        do="restore into a server of the archived release, or into a folder: --into DIR",
+    )
+
+
+class Copying:
+    """Copies all keys and functions from one server to another.
+
+    Args:
+        source: A server whose keys do not change.
+        target: A server that was empty.
+        address: That of the target, for errors.
+        tell: Called with how many keys were copied.
+        dialect: How to copy by value; None uses DUMP and RESTORE.
+    """
+
+    def __init__(
+        self,
+        source: Link,
+        target: Link,
+        address: Address,
+        tell: Callable[[CopyProgress], None],
+        dialect: Dialect | None = None,
+    ) -> None:
+        self._dialect = dialect
+        self._source = source
+        self._target = target
+        self._address = address
+        self._tell = tell
+
+    def run(self, databases: Sequence[int], total: int) -> None:
+        """Copy everything. After a failure the copied keys are removed, unless others changed them.
+
+        Raises:
+            TargetError: `target.refused`; `target.in_use`; `target.lost`.
+        """
+        with ForeignChanges(self._target, self._address) as foreign, KeyLog() as log:
+            is_settled = False
+            try:
+                self._copy_all(databases, total, foreign, log)
+                is_settled = True
+            except TargetError as error:
+                is_settled, why = True, f"{error.why}\n{self._undo(foreign, log)}"
+                raise TargetError(error.code, error.what, why=why, do=error.do) from error
+            finally:
+                if not is_settled:  # interrupted
+                    self._undo(foreign, log)
+
+    def _copy_all(
+        self, databases: Sequence[int], total: int, foreign: ForeignChanges, log: KeyLog
+    ) -> None:
+        transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
+        keyspace_info = client.info(self._source, "keyspace")
+        # An expiring hash field is reported like a change by another client.
+        can_detect = not (isinstance(keyspace_info, Unseen) or replies.fields_expire(keyspace_info))
+        for db in databases:
+            with signals.deferred():  # a reply that nobody reads would be taken for the next
+                transfer.select(db, db)
+            batches = transfer.batches()
+            is_last = False
+            while not is_last:
+                with signals.deferred():
+                    keys = next(batches, ())
+                    foreign.passing.update(transfer.copy(keys))
+                    foreign_keys = foreign.lasting() if can_detect else 0
+                is_last = not keys
+                if foreign_keys:  # a worker would take jobs whose data is not there yet
+                    why = f"others have changed {foreign_keys} of its keys meanwhile"
+                    raise in_use(self._address, why, "stopped workers and producers")
+                self._tell(CopyProgress("copying keys", log.count, total))
+        with signals.deferred():
+            self._copy_functions()  # last and atomically, so that no function has to be undone
+
+    def _copy_functions(self) -> None:
+        if not count_libraries(self._source):
+            return
+        if self._dialect is not None or _has_stamp(self._source):  # no stamp is copied
+            self._load_functions()
+        elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
+            restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
+            require(restored, "the functions", self._address)
+
+    def _load_functions(self) -> None:
+        """Load the libraries from their source code: all of them, or none."""
+        libraries = functions.libraries(self._source)
+        loaded: list[bytes] = []
+        for name, code in () if isinstance(libraries, Unseen) else libraries.items():
+            reply = self._target.call("FUNCTION", "LOAD", code)
+            if isinstance(reply, ErrorReply):
+                ask(self._target, (("FUNCTION", "DELETE", library) for library in loaded))
+            require(reply, "the functions", self._address)
+            loaded.append(name)
+
+    def _undo(self, foreign: ForeignChanges, log: KeyLog) -> str:
+        """Remove the keys that nobody else has changed, and return the outcome as a sentence."""
+        remaining = log.count
+        try:
+            for db, keys in log:
+                self._target.call("SELECT", db)
+                for start in range(0, len(keys), AT_ONCE):
+                    remaining -= self._remove(keys[start : start + AT_ONCE], foreign)
+        except TargetError:
+            pass
+        if remaining:
+            return f"keys that stay there, since others may have changed them: {remaining}"
+        return "what was written there is removed again"
+
+    def _remove(self, keys: Sequence[bytes], foreign: ForeignChanges) -> int:
+        """Remove keys unless others have changed them, and return how many."""
+        pending = list(keys)
+        while pending:
+            self._target.call("WATCH", *pending)
+            changed = foreign.keys()
+            untouched = [] if changed is None else [key for key in pending if key not in changed]
+            if untouched != pending:
+                self._target.call("UNWATCH")
+                pending = untouched
+                continue
+            *_queued, removed = self._target.call_all([("MULTI",), ("UNLINK", *pending), ("EXEC",)])
+            if isinstance(removed, ErrorReply):
+                return 0
+            if removed is not None:  # else one was changed since WATCH
+                return len(pending)
+        return 0

@@ -1,0 +1,137 @@
+"""One round of maintenance: run a test restore, add a snapshot, and prune.
+
+data/archive/stream/writer/maintenance.py runs this module as a child process.
+"""
+
+import os
+import pickle
+import sys
+import time
+import warnings
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import schedule, segments
+from sturdis.data.archive.notices import MaintenanceFailed, Proven, Removed, Renewed
+from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream.writer import merging
+from sturdis.data.archive.stream.writer.maintenance import Outcome, Round
+from sturdis.data.restore import prove, snapshot
+from sturdis.errors import ServerError, SturdisError
+from sturdis.model import replies
+from sturdis.model.facts import Unseen
+from sturdis.text import invocation, units
+
+MEMORY_MARGIN = 1.25
+"""Available memory that a scratch server needs, as a multiple of the live server's."""
+
+RECENT_SECONDS = merging.KEPT_SECONDS / 6
+"""How long the test restore's listing may be reused. Merged segments are deleted later."""
+
+NO_SCRATCH_SERVER = ("server.missing", "data.newer_server", "target.not_allowed")
+"""Error codes meaning that this machine or user can never verify and store a snapshot."""
+
+
+def maintain(request: Round) -> Outcome:
+    """Run one round. A snapshot and pruning follow only if the test restore passes."""
+    outcome, store = Outcome(), open_store(request.store)
+    try:
+        with Link(request.server) as link:
+            _require_memory(link)
+            now_ms = prove.earlier_clock(link)
+            # The archiver reports lost jobs, and pruning keeps them: they need not stop snapshots.
+            live = prove.measure(link, request.store, with_losses=False)
+        program, listed_at = request.policy.server, time.monotonic()
+        proof, proven = prove.restore_and_compare(live, request.store, program)
+        outcome.proven = Proven(proof)
+        if proof.differences or request.is_proof_only:
+            return outcome
+        try:
+            is_recent = time.monotonic() - listed_at < RECENT_SECONDS
+            made = snapshot.make(request.store, program, chains=live.chains if is_recent else ())
+            outcome.snapshot_offset = made.offset
+            outcome.renewed = Renewed(made.time_ms, made.size) if made.size else None
+        finally:
+            if request.policy.keep is not None:  # the snapshot that was proven always stays
+                since = min(now_ms - round(1000 * request.policy.keep), proven.time_ms)
+                outcome.removed = _prune(store, since)
+    except SturdisError as error:
+        outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
+        if error.code in prove.DAMAGE:
+            if outcome.proven:  # else the proof has recorded it
+                damage.recheck_after(store, error)
+            outcome.is_damaged = outcome.needs_full_resync = True
+        elif outcome.proven is None:
+            outcome.obstacle = schedule.failure_of(error)
+        if error.code in NO_SCRATCH_SERVER:
+            with suppress(SturdisError):
+                outcome.needs_full_resync = _has_writes_since_snapshot(store)
+    return outcome
+
+
+def _prune(store: Store, since_ms: int) -> Removed | None:
+    expired = remove_expired(store, since_ms, lambda _plan: None)
+    return (
+        Removed(len(expired.objects), expired.size, expired.since_ms) if expired.objects else None
+    )
+
+
+def _has_writes_since_snapshot(store: Store) -> bool:
+    chain = segments.chains(store)[-1]
+    return bool(chain.snapshots) and segments.end_place(store, chain) > chain.snapshots[-1]
+
+
+def _require_memory(live: Link) -> None:
+    """Refuse to start a scratch server that could get the live one killed.
+
+    Raises:
+        ServerError: `server.missing`.
+    """
+    info, available = client.info(live, "memory"), _available_memory()
+    used = 0 if isinstance(info, Unseen) else replies.number(info, "used_memory")
+    if available is not None and MEMORY_MARGIN * used > available:
+        raise ServerError(
+            "server.missing",
+            "there is no memory for a test restore",
+            why=f"the data takes {units.human_bytes(used)}, and {units.human_bytes(available)} "
+            "are available; nothing is pruned without a proof",
+            do="add memory, or pass --no-snapshots and prove and prune on another machine",
+        )
+
+
+def _available_memory() -> int | None:
+    """Return the available bytes, within a container's limit; None if unknown."""
+    limits = []
+    with suppress(OSError, KeyError, ValueError):
+        fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))
+        limits.append(int(fields["MemAvailable"].split()[0]) << 10)
+    with suppress(OSError, KeyError, ValueError):  # `max`: no limit
+        group = Path("/sys/fs/cgroup")
+        usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        limits.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
+    return min(limits, default=None)
+
+
+def main() -> None:
+    """Read a `Round` from standard input, and print its `Outcome`."""
+    # A parent that was started before an upgrade names its classes by their former paths.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    invocation.started_as(request.command)
+    os.nice(10)
+    with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    with suppress(KeyboardInterrupt, BrokenPipeError):
+        sys.stdout.buffer.write(msgspec.json.encode(maintain(request)))
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

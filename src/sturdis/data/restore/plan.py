@@ -1,0 +1,363 @@
+"""Parses restore points, and selects the objects of an archive that one needs.
+
+A chain is a snapshot and the unbroken replication stream after it, stored in numbered segments. An
+accident is a bulk deletion of jobs, such as a flush or a drain.
+"""
+
+import re
+from collections.abc import Callable, Collection, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import Chain, Place, SegmentObject, shown_time
+from sturdis.data.archive.stream.loss.deletions import ACCIDENTS
+from sturdis.data.restore import times
+from sturdis.errors import ArchiveError, UsageError
+from sturdis.model import servers
+from sturdis.model.servers import Release, Server
+from sturdis.text.invocation import sturdis
+
+FORMS = (
+    "latest, a time such as 14:02 or '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
+    "before:obliterate (drain, clean, del, flushdb, flushall), or a position"
+)
+"""The forms of a restore point, for help texts."""
+
+EPOCH_SECONDS, EPOCH_MS = range(10**9, 10**10), range(10**12, 10**13)
+"""Numbers that can be Unix times: the years 2001 to 2286."""
+
+
+class Latest(Struct, frozen=True):
+    """The end of the archive."""
+
+
+class AtTime(Struct, frozen=True):
+    """A point in time."""
+
+    time_ms: int
+
+
+class AtOffset(Struct, frozen=True):
+    """A replication offset."""
+
+    offset: int
+    history: str = ""
+    """Prefix of the replication ID; may be empty if only one of them has the offset."""
+
+
+class UpTo(Struct, frozen=True):
+    """A server's current offset. It can lie past the chain's end if only pings followed."""
+
+    offset: int
+    histories: tuple[str, str]
+    """The server's replication ID, and the one that it had before it was promoted."""
+
+
+class BeforeFlush(Struct, frozen=True):
+    """The point before the last FLUSHALL or FLUSHDB that deleted jobs."""
+
+
+class BeforeAccident(Struct, frozen=True):
+    """The point before an accident."""
+
+    kind: str = ""
+    """One of `deletions.ACCIDENTS`; empty matches any."""
+
+
+Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
+
+_POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
+
+_LEADING_ZERO = re.compile(r"0[0-9]{1,13}")
+"""An offset is only padded in the names of objects, and there to 15 digits."""
+
+
+def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
+    """Parse the value of `--to`. A bare number is taken as an offset for now.
+
+    A time without a zone is local. An age, or a time without a date, needs `now_ms`.
+
+    Raises:
+        UsageError: `usage.moment`.
+    """
+    word = text.strip().lower()
+    if word == "latest":
+        return Latest()
+    if _LEADING_ZERO.fullmatch(word):
+        raise ambiguous_number(word)
+    if position := _POSITION.fullmatch(word):
+        return AtOffset(int(position["offset"]), position["history"] or "")
+    if word.startswith("before:") and (kind := word.removeprefix("before:")) in ACCIDENTS:
+        return BeforeFlush() if kind == "flushall" else BeforeAccident(kind)
+    try:
+        return AtTime(times.parse(text, now_ms))
+    except (ValueError, OverflowError) as error:
+        raise UsageError(
+            "usage.moment",
+            f"cannot read {text!r} as a time",
+            why=str(error),
+            do=f"--to takes {FORMS}",
+        ) from error
+
+
+def ambiguous_number(text: str) -> UsageError:
+    """Return the error that a number may be a time of day as well as an offset."""
+    return UsageError(
+        "usage.moment",
+        f"{text} is ambiguous",
+        why="it may be a time or a replication offset",
+        do=f"--to {times.with_colons(text) or 'HH:MM'} for a time, or --to ID:{int(text)} for an "
+        f"offset, with the replication ID that `{sturdis()} archive log` shows",
+    )
+
+
+def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
+    """Interpret a bare number as an offset or as a Unix time.
+
+    Args:
+        number: As it was typed.
+        is_held: Whether the archive has that offset.
+        times_ms: From the start of the archive until now.
+
+    Raises:
+        UsageError: `usage.moment`: the archive has it as both.
+    """
+    if number not in EPOCH_SECONDS and number not in EPOCH_MS:
+        return AtOffset(number)
+    time_ms = number if number in EPOCH_MS else 1000 * number
+    if is_held and time_ms in times_ms:
+        raise UsageError(
+            "usage.moment",
+            f"{number} is ambiguous",
+            why="the archive has it both as a replication offset and as a Unix time",
+            do=f"--to {shown_time(time_ms)}, or the position as `{sturdis()} archive log` shows it",
+        )
+    return AtOffset(number) if is_held else AtTime(time_ms)
+
+
+class Gap(Struct, frozen=True):
+    """An interval between two chains, in which nothing was archived."""
+
+    since_ms: int
+    """The last restore point before it."""
+    until_ms: int
+    keys: int | None
+    """Keys in the snapshot after it; None if its record is damaged."""
+
+
+class Selection(Struct, frozen=True):
+    """The objects that a restore point needs; the last one may extend past it."""
+
+    chain: Chain
+    snapshot: Place
+    segments: tuple[SegmentObject, ...]
+    """The segment objects after the snapshot, in order."""
+    reaches_end: bool
+    """Whether the archive has no later object."""
+    until_ms: int | None = None
+    """Writes after this time are left out; None means no limit."""
+    until_offset: int | None = None
+    """Writes after this replication offset are left out; None means no limit."""
+    gaps: tuple[Gap, ...] = ()
+    """Gaps after the accident that was found, newest first: they may hide another."""
+
+
+EndOf = Callable[[Chain], Place]
+"""Returns where a chain ends: the place that its next segment would have."""
+
+HistoriesAt = Callable[[Chain, int], Collection[str]]
+"""Returns the replication IDs that a chain has at an offset."""
+
+
+def select(
+    chains: Sequence[Chain],
+    wanted: Latest | AtTime | AtOffset | UpTo,
+    end_of: EndOf,
+    histories_at: HistoriesAt,
+) -> Selection:
+    """Select the snapshot and the segments of a restore point.
+
+    Raises:
+        ArchiveError: `archive.moment`: it is not in the archive; the nearest points are named.
+    """
+    restorable = [chain for chain in chains if chain.snapshots]
+    if not restorable:
+        raise no_snapshot()
+    match wanted:
+        case Latest():
+            return _selection(
+                restorable[-1], restorable[-1].snapshots[-1], restorable[-1].segments, None
+            )
+        case AtTime(time_ms=time_ms):
+            return _at_time(restorable, time_ms, end_of)
+        case AtOffset(offset=offset):
+            chain = _chain_with_position(restorable, wanted, end_of, histories_at)
+            return _at_offset(chain, offset, is_last=chain is restorable[-1])
+        case UpTo(offset=offset, histories=histories):
+            for chain in reversed(restorable):
+                end = min(offset, end_of(chain).offset)
+                known = tuple(histories_at(chain, end))  # shortened, if only a name is intact
+                if any(history.startswith(known) for history in histories):
+                    return _at_offset(chain, end, is_last=chain is restorable[-1])
+            raise no_moment(
+                "the archive has no data of this server", "name the store of its archive"
+            )
+
+
+def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
+    begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
+    if not begun:
+        first = shown_time(restorable[0].snapshots[0].time_ms)
+        raise no_moment(f"the archive begins at {first}", f"--to {first}, or later")
+    chain, is_last = begun[-1], begun[-1] is restorable[-1]
+    snapshot = [place for place in chain.snapshots if place.time_ms <= time_ms][-1]
+    objects = [stored for stored in chain.segments if stored.place.time_ms < time_ms]
+    following = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
+    selection = _selection(chain, snapshot, objects, following)
+    if following is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
+        later = shown_time(restorable[len(begun)].snapshots[0].time_ms)
+        before = shown_time(end.time_ms)
+        raise no_moment(
+            f"nothing was archived between {before} and {later}",
+            f"--to {before}, or --to {later}",
+        )
+    return replace(selection, reaches_end=selection.reaches_end and is_last, until_ms=time_ms)
+
+
+def _chain_with_position(
+    restorable: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
+) -> Chain:
+    """Return the newest chain that has a position.
+
+    Raises:
+        ArchiveError: `archive.moment`: there is none, or several histories have the offset.
+    """
+    offset = wanted.offset
+    containing = [
+        chain
+        for chain in restorable
+        if chain.snapshots[0].offset <= offset
+        and (offset <= chain.last.offset or offset <= end_of(chain).offset)
+    ]
+    if containing and (wanted.history or len(containing) > 1):
+        histories = {
+            chain.name: _with_prefix(histories_at(chain, offset), wanted) for chain in containing
+        }
+        containing = [chain for chain in containing if histories[chain.name]]
+        if containing and not set.intersection(*(histories[chain.name] for chain in containing)):
+            named = sorted(
+                {layout.position(min(histories[chain.name]), offset) for chain in containing}
+            )
+            raise no_moment(
+                f"{len(named)} histories of the server have offset {offset}: it was restarted",
+                " or ".join(f"--to {position}" for position in named),
+            )
+    if containing:
+        return containing[-1]
+    ranges = (
+        f"{layout.position(chain.history, chain.snapshots[0].offset)} to {chain.last.offset}"
+        for chain in restorable[-3:]
+    )
+    position = layout.position(wanted.history, offset) if wanted.history else f"offset {offset}"
+    raise no_moment(
+        f"{position} is not in the archive", f"the last chains have {', '.join(ranges)}"
+    )
+
+
+def _with_prefix(histories: Collection[str], wanted: AtOffset) -> set[str]:
+    return {history for history in histories if history.startswith(wanted.history)}
+
+
+def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
+    snapshot = [place for place in chain.snapshots if place.offset <= offset][-1]
+    objects = [stored for stored in chain.segments if stored.place.offset < offset]
+    following = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
+    selection = _selection(chain, snapshot, objects, following)
+    return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
+
+
+def _selection(
+    chain: Chain, snapshot: Place, objects: Sequence[SegmentObject], following: SegmentObject | None
+) -> Selection:
+    """Return a snapshot and the objects after it, up to `following`.
+
+    Raises:
+        ArchiveError: `archive.moment`: one of them is missing.
+    """
+    needed = tuple(stored for stored in objects if stored.behind > snapshot.number)
+    number, known = snapshot.number, snapshot
+    for stored in (*needed, *((following,) if following else ())):
+        if stored.number > number:
+            why = f"segment {number} of {chain.name} is missing"
+            raise AfterDamageError(why, known.time_ms).about(chain.name)
+        number, known = stored.behind, stored.place
+    return Selection(chain, snapshot, needed, reaches_end=following is None)
+
+
+class AfterDamageError(ArchiveError):
+    """A restore point needs a damaged or missing object. `last_ms` is the last intact point."""
+
+    def __init__(self, why: str, last_ms: int) -> None:
+        error = no_moment(why, f"--to {shown_time(last_ms)} is the last point before it")
+        super().__init__(error.code, error.what, why=error.why, do=error.do)
+        self.last_ms = last_ms
+
+
+def no_moment(why: str, do: str) -> ArchiveError:
+    """Return the error that the archive lacks a restore point; `do` names the nearest."""
+    return ArchiveError(
+        "archive.moment",
+        "this point cannot be restored",
+        why=why,
+        do=f"{do}; `{sturdis()} archive list STORE` shows what can be restored",
+    )
+
+
+def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
+    """Return the error that the archive has no flush, though a gap may hide one."""
+    if not gaps:
+        return no_moment("the archive has no FLUSHALL or FLUSHDB", "--to takes a time as well")
+    since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
+    return no_moment(
+        f"the archive has no FLUSHALL or FLUSHDB, and nothing between {since} and {until}",
+        f"if it was then, --to {since} is the last point before it",
+    )
+
+
+def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
+    """Return the error that the archive has no such accident, though a gap may hide it."""
+    why = f"the archive has no {sought}"
+    if gaps:
+        since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
+        why += f", and nothing between {since} and {until}"
+    return no_moment(why, f"`{sturdis()} archive log --accidents STORE` lists the accidents")
+
+
+def no_snapshot() -> ArchiveError:
+    """Return the error that nothing can be restored yet."""
+    return no_moment("the archive holds no complete snapshot yet", "wait for the first one")
+
+
+def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
+    """Return the error that a point comes after damage; `time_ms` is the last one before it."""
+    return AfterDamageError(f"{error.what}: {error.why}", time_ms).about(error.object_name)
+
+
+def scratch_server(
+    able: Sequence[Server], archived: Release | None, target: Release | None
+) -> Server:
+    """Choose the best of the servers that can read a snapshot. Ties go to the first.
+
+    The criteria, by priority: the server knows every command of the archived release; the target
+    accepts its DUMP format; it is of the archived release line.
+    """
+
+    def rank(server: Server) -> tuple[bool, bool, bool]:
+        knows = archived is not None and servers.can_read(server, archived)
+        is_accepted = target is None or servers.accepts_dump(target, server)
+        is_same = archived is not None and knows and servers.can_read(archived, server)
+        return knows, is_accepted, is_same
+
+    return max(able, key=rank)

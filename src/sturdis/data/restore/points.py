@@ -1,0 +1,337 @@
+"""Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive.
+
+An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
+after it, and a gap is the time between two chains.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cache, partial
+from itertools import pairwise
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.local import clock
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Place, Segment, SegmentObject
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss.accident_index import Index, between
+from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Event, grouped
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.parsing import units
+from sturdis.data.restore import clock_steps, flushes, plan, times
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import (
+    AtOffset,
+    AtTime,
+    BeforeAccident,
+    BeforeFlush,
+    Gap,
+    Latest,
+    Selection,
+    UpTo,
+    Wanted,
+)
+from sturdis.errors import ArchiveError, UsageError, suppress_codes
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text.invocation import sturdis
+
+Point = Latest | AtTime | AtOffset | UpTo
+
+DeletedJobs = Callable[[Event], bool]
+"""Returns whether a flush deleted jobs; `run.flush_check` makes one."""
+
+SHOWN = 10
+"""The most accidents that an error lists."""
+
+
+class Resolved(Struct, frozen=True):
+    """A restore point that needs no more searching."""
+
+    point: Point
+    accident: Event | None = None
+    """The accident that follows it, if one was asked for."""
+    gaps: tuple[Gap, ...] = ()
+    """The gaps after that accident, newest first: they may hide another."""
+    earlier: Shrinkage | None = None
+    """An earlier chain that holds far more keys; None if there is none, or nobody checked."""
+    other_flushes: tuple[flushes.Passed, ...] = ()
+    """The flushes that `before:flushall` did not choose, oldest first."""
+    doubt: str = ""
+    """A warning that another point may be meant, as after a clock step or a partial search."""
+
+
+class AmbiguousError(UsageError):
+    """Several accidents fit; `choices` has them, oldest first."""
+
+    def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
+        accidents = [choice.accident for choice in choices if choice.accident]
+        lines = [
+            f"--to {accident.position}{option}  {times.shown(accident.time_ms)}  {accident}"
+            for accident in accidents[-SHOWN:]
+        ]
+        earlier = (
+            [f"`{sturdis()} archive log --accidents` lists all"] if len(accidents) > SHOWN else []
+        )
+        super().__init__(
+            "usage.moment",
+            f"{len(accidents):,} accidents fit, so nothing was restored",
+            why="\n".join(lines + earlier),
+            do=f"run the command again with the --to{option} of the one to undo",
+        )
+        self.choices = choices
+
+
+def resolve(
+    store: Store,
+    chains: Sequence[Chain],
+    wanted: Wanted,
+    queues: Collection[Queue] = (),
+    tell: Tell = lambda _step: None,
+    *,
+    deleted_jobs: DeletedJobs = lambda _flush: True,
+) -> Resolved:
+    """Resolve `wanted` to a restore point. With `queues`, only their accidents count.
+
+    Raises:
+        AmbiguousError: Several accidents fit.
+        UsageError: `usage.moment`: a number is both an offset and a time.
+        ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
+    """
+    if isinstance(wanted, BeforeFlush | BeforeAccident):
+        restorable, unopened = encryption.searchable(store, chains)
+        with encryption.searching(unopened):
+            choices = _before(store, restorable, wanted, queues, tell)
+        choices = [replace(choice, doubt=str(unopened or "")) for choice in choices]
+        if isinstance(wanted, BeforeAccident):
+            if len(choices) > 1:
+                raise AmbiguousError(choices)
+            return choices[0]
+        index, passed = flushes.choose(
+            [choice.accident for choice in choices if choice.accident],
+            deleted_jobs,
+            lambda: empty_flushes(store, restorable, tell),
+        )
+        return replace(choices[index], other_flushes=tuple(passed))
+    restorable = [chain for chain in chains if chain.snapshots]
+    if isinstance(wanted, AtOffset) and not wanted.history and restorable:
+        is_held = any(
+            chain.snapshots[0].offset <= wanted.offset
+            and (wanted.offset <= chain.last.offset or wanted.offset <= _end(store, chain).offset)
+            for chain in restorable
+        )
+        covered = range(restorable[0].snapshots[0].time_ms, clock.now_ms() + 1)
+        wanted = plan.number_as_point(wanted.offset, is_held=is_held, times_ms=covered)
+    if isinstance(wanted, AtTime):
+        point, doubt = clock_steps.correct(store, restorable, wanted)
+        return Resolved(point, doubt=doubt)
+    return Resolved(wanted)
+
+
+def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None:
+    """Refuse a number such as 1402, unless a command or transaction ends exactly at that offset.
+
+    An offset that was copied from `archive log` or INFO always is such an end.
+
+    Raises:
+        UsageError: `usage.moment`.
+        ArchiveError: `archive.damaged`; `archive.store`.
+    """
+    if times.with_colons(text) and not any(
+        _is_boundary(store, chain, int(text)) for chain in chains
+    ):
+        raise plan.ambiguous_number(text)
+
+
+def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
+    if any(place.offset == offset for place in chain.snapshots):
+        return True
+    near = [stored for stored in chain.segments if stored.place.offset < offset][-1:]
+    for segment in segments.read_segments(store, chain, near):
+        if segment.head.start < offset <= segment.head.end:
+            pending, size = wire.Pending(0, 0), segment.prefix + offset - segment.head.start
+            pending.feed(segment.body[:size])
+            return pending.end == size
+    return False
+
+
+def choose(
+    store: Store,
+    chains: Sequence[Chain],
+    wanted: Wanted,
+    deleted_jobs: DeletedJobs = lambda _flush: True,
+) -> Selection:
+    """Return the objects that a restore point needs.
+
+    Raises:
+        SturdisError: As for `resolve`; `archive.moment` also if the archive lacks the point.
+    """
+
+    def histories_at(chain: Chain, offset: int) -> frozenset[str]:
+        with suppress_codes("archive.damaged"):
+            return segments.histories_at(store, chain, offset)
+        return frozenset((chain.history,))  # the one that it began with
+
+    resolved = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
+    select = partial(
+        plan.select, wanted=resolved.point, end_of=partial(_end, store), histories_at=histories_at
+    )
+    try:
+        selection = select(chains)
+    except ArchiveError as error:
+        is_position = isinstance(resolved.point, AtOffset) and resolved.point.history
+        if error.code != "archive.key" or not is_position:
+            raise
+        # After a key rotation, retry without the chains that cannot be decrypted.
+        try:
+            selection = select(encryption.openable(store, chains))
+        except ArchiveError:
+            raise error from None
+        if selection.chain != [chain for chain in chains if chain.snapshots][-1]:
+            selection = replace(selection, reaches_end=False)
+    return replace(selection, gaps=resolved.gaps)
+
+
+def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shrinkage | None:
+    """Return the end of an earlier chain with far more keys than the chain of a point.
+
+    Raises:
+        SturdisError: As for `choose`.
+    """
+    name = choose(store, chains, point).chain.name
+    return shrinkage.find(store, [chain for chain in chains if chain.name <= name])
+
+
+def hits(event: Event, queues: Collection[Queue]) -> bool:
+    """Return whether an event can have hit one of the queues; a `db` of None means any."""
+    return any(
+        event.base in (b"", queue.base_bytes)
+        and (None in (event.db, queue.db) or event.db == queue.db)
+        for queue in queues
+    )
+
+
+def with_progress(
+    found: Iterator[Segment], total: int, tell: Tell, doing: str
+) -> Iterator[Segment]:
+    """Yield the segments, and report how many of `total` have been read."""
+    for done, segment in enumerate(found):
+        tell(CopyProgress(doing, done, total))
+        yield segment
+
+
+def _before(
+    store: Store,
+    restorable: Sequence[Chain],
+    wanted: BeforeFlush | BeforeAccident,
+    queues: Collection[Queue],
+    tell: Tell,
+) -> list[Resolved]:
+    """Return the point before each accident that fits, oldest first; at least one."""
+    matches, damaged = search(store, restorable, wanted, queues, tell)
+
+    gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
+
+    def gaps_after(number: int, time_ms: int) -> tuple[Gap, ...]:
+        gaps = (*gaps_from(number), *(gap for gap in damaged if gap.since_ms >= time_ms))
+        return tuple(sorted(gaps, key=lambda gap: -gap.since_ms))
+
+    choices = [
+        Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
+        for number, event in matches
+    ]
+    if not choices:
+        raise none_fits(wanted, queues, gaps_after(0, 0))
+    return choices
+
+
+def none_fits(
+    wanted: BeforeFlush | BeforeAccident, queues: Collection[Queue], gaps: Sequence[Gap]
+) -> ArchiveError:
+    """Return the error that the archive has no such accident; the newest gap comes first."""
+    if isinstance(wanted, BeforeFlush):
+        return plan.no_flush(gaps)
+    names = " or ".join(queue.base for queue in queues)
+    return plan.no_accident(f"{wanted.kind or 'accident'}{f' of {names}' if names else ''}", gaps)
+
+
+def search(
+    store: Store,
+    whole: Sequence[Chain],
+    wanted: BeforeFlush | BeforeAccident,
+    queues: Collection[Queue],
+    tell: Tell,
+) -> tuple[list[tuple[int, Event]], list[Gap]]:
+    """Return the matching accidents with their chain's index, and the damaged intervals."""
+    kinds: Collection[str] = FLUSHES
+    if isinstance(wanted, BeforeAccident):
+        kinds = (wanted.kind,) if wanted.kind else ACCIDENTS
+    matches, damaged, bases = [], [], [queue.base_bytes for queue in queues]
+    index, flushes_only = Index(store), {*kinds} <= {*FLUSHES}
+    for number, chain in enumerate(whole):
+        skipped: list[SegmentObject] = []
+        read = partial(_read, store, skipped, tell, "searching the archive")
+        traces = index.traces(chain, read, bases, flushes_only=flushes_only)
+        # A flush is not counted here: that would take as long as the restore.
+        events = grouped(index.counted(chain, traces, {"del"} & {*kinds}))
+        fitting = (event for event in events if event.kind in kinds)
+        matches += [(number, event) for event in fitting if not queues or hits(event, queues)]
+        for stored in dict.fromkeys(skipped):
+            after = (entry.place for entry in chain.segments if entry.number > stored.number)
+            damaged.append(Gap(stored.place.time_ms, next(after, stored.place).time_ms, None))
+    return matches, damaged
+
+
+def _read(
+    store: Store, skipped: list[SegmentObject], tell: Tell, doing: str, chain: Chain
+) -> Iterator[Segment]:
+    total = sum(stored.count for stored in chain.segments)
+    return with_progress(segments.read_intact(store, chain, skipped.append), total, tell, doing)
+
+
+def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
+    """Yield the flushes that the stream shows to have deleted no jobs."""
+    index = Index(store)
+    for chain in whole:
+        skipped: list[SegmentObject] = []
+        read = partial(_read, store, skipped, tell, "looking for the jobs that each flush deleted")
+        traces = index.traces(chain, read, flushes_only=True)
+        offsets = [
+            trace.offset
+            for trace in traces
+            if any(not deletion.base for deletion in trace.deletions)
+        ]
+        if not offsets:
+            continue
+        # Only what follows a flush can be known to be empty.
+        stream = read(between(chain, offsets[0], offsets[-1] + 1))
+        empty = [*flushes.of_empty_databases(unit for segment in stream for unit in units(segment))]
+        if not skipped:  # what cannot be read may have added jobs
+            yield from empty
+
+
+def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
+    """Return the gap after each chain but the last; all chains have a snapshot."""
+    return [
+        Gap(_end(store, chain).time_ms, after.snapshots[0].time_ms, _first_keys(store, after))
+        for chain, after in pairwise(whole)
+    ]
+
+
+def _end(store: Store, chain: Chain) -> Place:
+    try:
+        return segments.end_place(store, chain)
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        raise plan.before_damage(error, chain.last.time_ms) from error
+
+
+def _first_keys(store: Store, chain: Chain) -> int | None:
+    with suppress_codes("archive.damaged"):
+        return segments.read_record(store, chain, chain.snapshots[0]).keys
+    return None

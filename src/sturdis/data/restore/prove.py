@@ -1,0 +1,279 @@
+"""`archive prove`: a test restore, compared with the live server at the same offset."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import queues
+from sturdis.access.local import clock
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.data.archive import layout, lease, segments, status
+from sturdis.data.archive.layout import Chain, Place, Proof
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.primary import lost_master
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import UpTo
+from sturdis.data.restore.run import (
+    RestoreRequest,
+    Restoring,
+    as_it_was,
+    require_loaded,
+    require_whole,
+)
+from sturdis.errors import ArchiveError, DataError, TargetError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command, Reply
+from sturdis.model.target import TargetRequest
+from sturdis.text.invocation import sturdis
+
+MOST_QUEUES = 100
+"""The most queues whose jobs are counted. Their 800 commands block the server for 1 ms."""
+
+STORED_SECONDS = 60.0
+"""Timeout for the archiver to store the counted offset, beyond its `--every`."""
+
+RIGHTS = ("+@read", "+@transaction", "+select", "+time", "~*")
+"""The ACL rules that a test restore needs on the live server, beyond a replica's."""
+
+LOOK_SECONDS = 0.1
+
+DAMAGE = damage.CODES
+"""Codes with which a restore fails at a damaged object."""
+
+
+class Counted(Struct, frozen=True):
+    """The counts of a server at one offset."""
+
+    lasting: Mapping[str, int]
+    """Keys without an expiry, by database; the others may expire between the two counts."""
+    jobs: Sequence[int]
+    """Jobs by queue, then by state."""
+
+
+class Measured(Struct, frozen=True):
+    """The counts of a live server, and their position in its archive."""
+
+    queues: Sequence[Queue]
+    place: UpTo
+    counted: Counted
+    problems: tuple[str, ...] = ()
+    """Reasons why the proof fails even if the counts agree."""
+    losses: tuple[str, ...] = ()
+    """Jobs that the server has lost. They fail the test too, although the archive is sound."""
+    chains: tuple[Chain, ...] = ()
+    """The archive's chains, listed after the archiver acknowledged the position."""
+
+    def shows_sound_archive(self, proof: Proof) -> bool:
+        """Return whether the test restore passed, apart from the server's own losses."""
+        return proof.differences == self.losses
+
+
+def prove(
+    target: TargetRequest, address: str, server: str | None, tell: Tell = lambda _step: None
+) -> Proof:
+    """Restore an archive to its server's current offset, compare the two, and store the result.
+
+    Args:
+        target: The live server; it is only read.
+        address: The store's address.
+        server: The scratch server's program; None picks an installed one, or the embedded one.
+        tell: Called with the progress.
+
+    Raises:
+        ArchiveError: `archive.behind`: the archive does not get what the server writes.
+        SturdisError: The server cannot be reached, or the archive not be restored.
+    """
+    reached = at_address(target, reads_only=True)
+    reached.require_one_server("archive prove", status.FOR_A_CLUSTER)
+    encryption.require_key_early(open_store(address))
+    return prove_at(reached.address, address, server, tell)
+
+
+def prove_at(
+    source: Address, address: str, server: str | None, tell: Tell = lambda _step: None
+) -> Proof:
+    """Run `prove` on a live server whose address and login are known.
+
+    Raises:
+        SturdisError: As for `prove`.
+    """
+    with Link(source) as link:
+        live = measure(link, address)
+    try:
+        return restore_and_compare(live, address, server, tell)[0]
+    except DataError as error:
+        if error.code == "data.newer_server":  # `status` must not pass after that
+            failed = replace(_proof(live, (f"{error.what}: {error.why}",)), lacks_server=True)
+            with suppress(ArchiveError):
+                _store(open_store(address), failed)
+        raise
+
+
+def restore_and_compare(
+    live: Measured, address: str, server: str | None, tell: Tell = lambda _step: None
+) -> tuple[Proof, Place]:
+    """Finish a test restore after `measure`. Return its result and the snapshot it used.
+
+    Raises:
+        SturdisError: As for `prove`.
+    """
+    try:
+        restoring = Restoring(RestoreRequest(address, live.place, server), tell, chains=live.chains)
+        with as_it_was(restoring, for_any_user=True) as (fetched, scratch):
+            require_whole(fetched)
+            require_loaded(scratch)
+            return compare(live, scratch.link, restoring.store), restoring.selection.snapshot
+    except ArchiveError as error:
+        if advice := record_failure(live, open_store(address), error):
+            error.do = f"{advice}. To restore: {error.do}"
+        raise
+
+
+def record_failure(live: Measured, store: Store, error: ArchiveError) -> str:
+    """If `error` is confirmed as damage, store a failed result and return advice; else ""."""
+    if (recheck := damage.recheck_after(store, error)) is None:
+        return ""
+    failed = replace(_proof(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain)
+    with suppress(ArchiveError):
+        _store(store, failed)
+    return recheck.advice
+
+
+def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
+    """Count a live server, and wait until its archiver has acknowledged that offset.
+
+    Without `with_losses`, jobs that the server has lost do not fail the proof of its archive.
+
+    Raises:
+        ArchiveError: `archive.behind`; `archive.none`, `archive.store`.
+        TargetError: `target.not_allowed`.
+    """
+    try:
+        counted_queues = _queues(link)
+        place, counted, info = _count(link, counted_queues)
+    except RefusedError as error:
+        raise TargetError(
+            "target.not_allowed",
+            "the server's keys and jobs cannot be counted for a proof",
+            why=str(error),
+            do=f"give the archiver's user the rights {' '.join(RIGHTS)}",
+        ) from error
+    if cause := lost_master(info):
+        raise _behind(address, cause, "repair the replica, or archive the master")
+    if status.await_stored(link, 0, 0) is None:
+        raise _behind(address, "no archiver follows the server")
+    store = open_store(address)
+    seconds = STORED_SECONDS + status.patience(lease.read(store)) - status.STORED_WITHIN
+    coverage = status.await_coverage(store, link, info, seconds)
+    if (behind := place.offset - (coverage.acknowledged or 0)) > 0:
+        raise _behind(address, f"{behind} bytes were not stored within {seconds:.0f} s")
+    # Equal counts would hide a store that ends early, and a server that has lost its keys.
+    shrunk = shrinkage.find(store, coverage.chains) if with_losses else None
+    losses = (f"{shrunk}: {shrunk.advice(str(store), str(link.address))}",) if shrunk else ()
+    problems = (coverage.lacking,) if coverage.lacking else ()
+    return Measured(counted_queues, place, counted, problems, losses, coverage.chains)
+
+
+def _behind(address: str, why: str, do: str = "") -> ArchiveError:
+    return ArchiveError(
+        "archive.behind",
+        f"the archive at {address} does not get what the server writes",
+        why=why,
+        do=do or f"{sturdis()} archive run TARGET STORE, and read its messages",
+    )
+
+
+def earlier_clock(live: Link) -> int:
+    """Return the time in ms since 1970 by our clock or the server's, whichever is earlier.
+
+    A clock that runs ahead would prune restore points that are within the retention.
+    """
+    local_ms, reply = clock.now_ms(), live.call("TIME")
+    match reply:
+        case (bytes() as seconds, _microseconds):
+            return min(local_ms, 1000 * int(seconds))
+    return local_ms
+
+
+def compare(live: Measured, restored: Link, store: Store) -> Proof:
+    """Compare a server that was restored to the measured offset, and store the result."""
+    _place, counted, _info = _count(restored, live.queues)
+    proof = _proof(live, _differences(live.queues, live.counted, counted))
+    if proof.differences or not live.problems:  # `status` finds those itself, while they last
+        proof = _store(store, proof)
+    return replace(proof, differences=(*proof.differences, *live.problems, *live.losses))
+
+
+def _store(store: Store, proof: Proof) -> Proof:
+    """Store a result so that it sorts last, even if the previous one has a future time."""
+    with suppress(ArchiveError):
+        if (last := segments.last_proof(store)) and last.time_ms >= proof.time_ms:
+            proof = replace(proof, time_ms=last.time_ms + 1)
+    segments.store_proof(store, proof)
+    return proof
+
+
+def _proof(live: Measured, differences: Sequence[str]) -> Proof:
+    position = layout.position(live.place.histories[0], live.place.offset)
+    keys, jobs = sum(live.counted.lasting.values()), sum(live.counted.jobs)
+    return Proof(clock.now_ms(), position, keys, jobs, len(live.queues), tuple(differences))
+
+
+def _queues(link: Link) -> list[Queue]:
+    """Return up to `MOST_QUEUES` queues of all databases."""
+    every = (queue for _db, names in queues.every_queue(link) for queue in names)
+    return list(islice(every, MOST_QUEUES))
+
+
+def _count(link: Link, counted_queues: Sequence[Queue]) -> tuple[UpTo, Counted, Mapping[str, str]]:
+    """Return the offset, the counts and INFO replication, all from one transaction."""
+    counting: list[Command] = []
+    for queue in counted_queues:
+        counting.append(("SELECT", queue.db or 0))
+        counting += [(state.count, queue.key(state.part)) for state in STATES]
+    infos: list[Command] = [("INFO", "replication"), ("INFO", "keyspace")]
+    *_queued, answers = ask(link, [("MULTI",), *infos, *counting, ("EXEC",)])
+    replication, keyspace, *counts = answers if isinstance(answers, tuple) else ()
+    ask(link, [("SELECT", link.db)])
+    parts = {name: replies.parts(value) for name, value in _fields(keyspace).items()}
+    lasting = {
+        name: replies.number(fields, "keys") - replies.number(fields, "expires")
+        for name, fields in parts.items()
+    }
+    jobs = tuple(count for count in counts if isinstance(count, int))
+    info = _fields(replication)
+    histories = info.get("master_replid", ""), info.get("master_replid2", "")
+    place = UpTo(replies.number(info, "master_repl_offset"), histories)
+    return place, Counted({name: count for name, count in lasting.items() if count}, jobs), info
+
+
+def _fields(reply: Reply) -> Mapping[str, str]:
+    return replies.parse(replies.text(reply))
+
+
+def _differences(counted_queues: Sequence[Queue], live: Counted, restored: Counted) -> list[str]:
+    names = sorted({*live.lasting, *restored.lasting})
+    differences = [
+        f"{name}: {live.lasting.get(name, 0)} keys on the server, {restored.lasting.get(name, 0)} "
+        "restored"
+        for name in names
+        if live.lasting.get(name) != restored.lasting.get(name)
+    ]
+    places = [(queue, state) for queue in counted_queues for state in STATES]
+    pairs = zip(places, live.jobs, restored.jobs, strict=True)
+    return differences + [
+        f"{queue}: {live_jobs} jobs {state.name} on the server, {restored_jobs} restored"
+        for (queue, state), live_jobs, restored_jobs in pairs
+        if live_jobs != restored_jobs
+    ]

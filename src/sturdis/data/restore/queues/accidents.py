@@ -1,0 +1,123 @@
+"""Chooses the accident that `--to latest` or `--to before:KIND` means in a restore of queues.
+
+An accident is a bulk deletion of jobs in the archived replication stream, or a restart that lost
+data. A chain is a snapshot and the unbroken stream after it.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss.deletions import BATCH_GAP_MS, Event
+from sturdis.data.restore import flushes, points, run
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import AtOffset, BeforeAccident, BeforeFlush, Gap, Latest
+from sturdis.data.restore.queues.outcomes import Scope
+
+
+class Restart(Event):
+    """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
+
+    @classmethod
+    def after(cls, store: Store, chain: Chain) -> "Restart":
+        """Return the restart at the end of a chain that has a snapshot."""
+        chain_end = segments.end_of(store, chain)
+        assert chain_end is not None  # noqa: S101
+        # the time at which the gap begins
+        (last, end), time_ms = chain_end, segments.end_place(store, chain).time_ms
+        return cls("flushall", None, b"", last.history, end.offset, time_ms, end=end.offset)
+
+    def values(self) -> dict[str, object]:
+        """Return the JSON fields of the event."""
+        return super().values() | {"accident": "restart", "jobs": None}
+
+    def __str__(self) -> str:
+        return "the server came back with less than it had"
+
+
+def is_one_accident(first: Event, other: Event) -> bool:
+    """Return whether two events are one command or script that has hit several queues."""
+    is_elsewhere = (first.db, first.base) != (other.db, other.base)
+    is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
+    return first.kind == other.kind and is_elsewhere and is_near
+
+
+class Chooser:
+    """Searches the archive for the accidents that may have affected some queues.
+
+    Args:
+        address: The store's address.
+        scope: The queues.
+        server: The program for the scratch server.
+        tell: Called with the progress.
+    """
+
+    def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
+        self._store, self._scope, self._tell = open_store(address), scope, tell
+        self._restorable, _rest = encryption.searchable(self._store, segments.chains(self._store))
+        self._flush_check = run.flush_check(address, server, tell, scope.queues)
+        self._damaged: list[Gap] = []
+
+    def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
+        """Return the accident that `wanted` means, and earlier matching flushes and restarts.
+
+        Raises:
+            SturdisError: As for `points.resolve`.
+        """
+        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._empty_restarts()]
+        is_flush = isinstance(wanted, BeforeFlush)
+        if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
+            matches = sorted(
+                (*restarts, *self._search(BeforeFlush())), key=lambda event: event.time_ms
+            )
+            if matches:
+                index, skipped = flushes.choose(matches, self._deleted_jobs, self._empty_flushes)
+                if is_flush or self._deleted_jobs(matches[index]):
+                    return matches[index], [
+                        flush.event for flush in skipped if flush.deleted_jobs is None
+                    ]
+        sought = BeforeAccident() if isinstance(wanted, Latest) else wanted
+        matches = [] if is_flush else self._distinct([*restarts, *self._search(sought)])
+        if len(matches) > 1:
+            choices = [
+                points.Resolved(AtOffset(event.offset, event.history), event) for event in matches
+            ]
+            raise points.AmbiguousError(choices, " --only")
+        if not matches and isinstance(wanted, Latest) and self._restorable[1:]:
+            matches = [
+                Restart.after(self._store, self._restorable[-2])
+            ]  # key counts miss a small loss
+        if not matches:
+            gaps = (*points.gaps_between(self._store, self._restorable), *self._damaged)
+            newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
+            raise points.none_fits(sought, self._scope.queues, newest_first)
+        return matches[0], []
+
+    def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
+        queues = self._scope.queues
+        matches, self._damaged = points.search(
+            self._store, self._restorable, wanted, queues, self._tell
+        )
+        return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
+
+    @staticmethod
+    def _distinct(events: Sequence[Event]) -> list[Event]:
+        distinct: list[Event] = []
+        for event in sorted(events, key=lambda event: event.time_ms):
+            if not (distinct and is_one_accident(distinct[-1], event)):
+                distinct.append(event)
+        return distinct
+
+    def _empty_restarts(self) -> Iterator[Event]:
+        for before in shrinkage.restarts_with_less(self._store, self._restorable):
+            yield Restart.after(self._store, before)
+
+    def _deleted_jobs(self, event: Event) -> bool:
+        return isinstance(event, Restart) or self._flush_check(event)
+
+    def _empty_flushes(self) -> Iterator[flushes.Identity]:
+        return points.empty_flushes(self._store, self._restorable, self._tell)

@@ -1,0 +1,338 @@
+"""Chooses the accidents in a store of exports that a restore undoes.
+
+An accident is a deletion of jobs, such as a flush or a drain. The journal logs job changes between
+two exports. "Earlier releases" are those of Sturdis, which did not store accidents.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import chain, islice, pairwise
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.ledger import accidents
+from sturdis.data.archive.exports.ledger.filing import Findings, Later
+from sturdis.data.archive.exports.records import (
+    ACCEPTED,
+    Listing,
+    Loss,
+    QueueState,
+    Record,
+    acceptance,
+)
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.pairing import Pairing
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore import plan
+from sturdis.data.restore.queues import selection
+from sturdis.data.restore.queues.exports import Part
+from sturdis.data.restore.queues.outcomes import OtherAccident
+from sturdis.data.restore.queues.selection import Candidate, Selection
+from sturdis.errors import ArchiveError, UsageError
+from sturdis.model.address import Sentinels
+from sturdis.model.bullmq.queues import Queue, unfinished
+from sturdis.model.commands import PLAIN
+
+DRAINING = ("drain", "clean")
+"""Accidents that leave the queue's counters and events intact, unlike a flush."""
+
+SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
+"""Limits of the search for unrecorded accidents when the user gives no time."""
+
+
+class Choice(Struct, frozen=True):
+    """The files to restore from, newest first, and the accidents that are not undone."""
+
+    parts: Sequence[Part]
+    others: Sequence[OtherAccident] = ()
+    since_ms: int | None = None
+    """The time that the user has named."""
+
+
+class Chooser:
+    """Finds the accidents of some queues in a store of exports; no names mean all queues.
+
+    Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`;
+    and `UsageError` if several databases would be merged.
+
+    Args:
+        store: The exports.
+        link: The server that is restored into.
+        names: The queues.
+        scratch: Gets the accidents that the store has not recorded.
+        sentinels: Those through which the server was reached.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        link: Link,
+        names: Sequence[Queue],
+        scratch: Store,
+        sentinels: Sentinels | None = None,
+    ) -> None:
+        self._store, self._link, self._names, self._scratch = store, link, names, scratch
+        self._sentinels = sentinels
+        self.listing = storage.openable(store, require_listing(store))
+        self._unsearched_ms = 0
+        """The time before which exports of earlier releases were not compared."""
+
+    def choose(self, wanted: plan.Wanted, *, only: bool = False) -> Choice:
+        """Choose all accidents after a time, or the one that `latest` or `before:` means."""
+        if isinstance(wanted, plan.AtOffset) and not wanted.history:
+            wanted = plan.number_as_point(wanted.offset, is_held=False, times_ms=range(0))
+        if isinstance(wanted, plan.AtOffset | plan.UpTo):
+            why = "they are not taken by replication"
+            raise _not_in_store(self._store, "exports have no positions", why)
+        if isinstance(wanted, plan.AtTime):
+            return _choice(self._after(wanted.time_ms, only=only), wanted.time_ms)
+        kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
+        return _choice(self._single("" if isinstance(wanted, plan.Latest) else kind))
+
+    def part_of(self, loss: Loss) -> Part:
+        """Return the file of an open loss, with the queues that are still missing."""
+        for accident in self._candidates(loss.export_ms, is_searching=False):
+            if accident.time_ms == loss.export_ms and (part := accident.part):
+                missing = [state for state in part.queues if state.name in loss.queues]
+                return replace(part, queues=missing)
+        return Part(storage.record_of(self._store, loss), ())  # it is of another database
+
+    def last_before(self, time_ms: int) -> int | None:
+        """Return the start time of the last export complete at `time_ms`; None if none was."""
+        for begun in reversed([begun for begun in self.listing.times if begun <= time_ms]):
+            # An export that was still running may lack the deleted jobs. Use it only if it is
+            # named.
+            for record in storage.newest_first(self._store, [begun]):
+                if begun == time_ms or begun + record.took_ms <= time_ms:
+                    return begun
+        return None
+
+    def _after(self, time_ms: int, *, only: bool) -> Selection:
+        base_ms, is_export = self.last_before(time_ms), time_ms in self.listing.times
+        later = selection.all_after(
+            self._candidates(base_ms or 0), time_ms, is_export=is_export,
+            names_queues=bool(self._names),
+        )  # fmt: skip
+        if base_ms is None and not later.chosen:
+            what = f"no export was complete at {shown_time(time_ms)}"
+            why = f"the oldest began at {shown_time(self.listing.times[0])}"
+            raise _not_in_store(self._store, what, why)
+        if only:
+            return selection.only_first(later, self._candidates(None, is_searching=False))
+        return later
+
+    def _single(self, kind: str) -> Selection:
+        # Earlier releases recorded only deleted queues, and a search for the rest takes long.
+        is_searching = kind in (*DRAINING, "del")
+        candidates = self._candidates(None, is_searching=is_searching)
+        has_open = any(accident.is_open for accident in selection.fitting(candidates, kind))
+        if not (is_searching or has_open):
+            candidates = self._candidates(None)
+        if selected := selection.single(candidates, kind, names_queues=bool(self._names)):
+            return selected
+        what = f"no {kind or 'accident'} was found, so nothing was restored"
+        raise _not_in_store(self._store, what, self._searched())
+
+    def _searched(self) -> str:
+        since = shown_time(self._unsearched_ms or self.listing.times[0])
+        caveat = "; earlier exports were not searched" if self._unsearched_ms else ""
+        return f"the exports and events since {since} show none that fits{caveat}"
+
+    @cached_property
+    def _newest(self) -> Record:
+        newest = next(storage.newest_first(self._store, self.listing.times), None)
+        return newest or storage.read_record(self._store, self.listing.times[-1])
+
+    @property
+    def is_journaled(self) -> bool:
+        """Whether a journal follows the newest export."""
+        return self._newest.is_journaled
+
+    @cached_property
+    def _pairing(self) -> Pairing:
+        newest_and_journal = islice(stored_queues(self._store), 2)
+        stored = [*filter(self._is_chosen, chain.from_iterable(newest_and_journal))]
+        with Masters(self._link) as masters:
+            pairing = live.pair_with(masters, self._sentinels, self._newest, stored).pairing
+        if pairing.is_ambiguous:
+            raise UsageError(
+                "usage",
+                f"the store has several databases, and the target names database {pairing.into_db}",
+                why="none of them has that number, and their queues would be mixed",
+                do="leave the database out of the target, or name a stored one",
+            )
+        return pairing
+
+    def _is_chosen(self, queue: Queue) -> bool:
+        return not self._names or any(queue.base == name.base for name in self._names)
+
+    def _matching(self, record: Record) -> list[QueueState]:
+        """Return the chosen queues of a record, in the databases that are restored."""
+        chosen = (state for state in record.queues if self._is_chosen(state.name))
+        return [state for state in chosen if self._pairing.restores(state.db)]
+
+    @cached_property
+    def _recent(self) -> Findings:
+        """The accidents since the newest export."""
+        with Masters(self._link) as masters:
+            server = live.Paired(masters, self._pairing)
+            return accidents.until_now(self._store, self._newest, server, into=self._scratch)
+
+    def _candidates(self, since_ms: int | None, *, is_searching: bool = True) -> list[Candidate]:
+        """Return the accidents since `since_ms`, or the recent ones if None, oldest first."""
+        newest = self._newest
+        settled = self._recent.settle(newest.losses, newest.losses)
+        losses = {loss.export_ms: loss for loss in settled if self.listing.holds(loss)}
+        stored = [time_ms for time_ms in self.listing.accidents if time_ms < newest.time_ms]
+        if since_ms is None:
+            stored = sorted({*stored[-SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
+        candidates = []
+        for time_ms in (time_ms for time_ms in stored if time_ms >= (since_ms or 0)):
+            record = storage.read_record(self._store, time_ms, of_accident=True)
+            candidates.append(self._of_accident(record, losses.get(time_ms), None))
+        earlier = (loss for loss in losses.values() if not loss.noticed_ms)
+        candidates += (
+            self._of_earlier_release(loss) for loss in earlier if loss.export_ms >= (since_ms or 0)
+        )
+        if is_searching:
+            candidates += self._between_earlier_exports(since_ms, {*losses, *stored})
+        hit = [
+            accident
+            for accident in (*candidates, *self._of_findings(self._recent))
+            if accident.part and accident.part.queues
+        ]
+        return sorted(hit, key=lambda candidate: candidate.time_ms)
+
+    def _of_findings(self, findings: Findings) -> list[Candidate]:
+        losses = {loss.export_ms: loss for loss in findings.losses}
+        return [
+            self._of_accident(record, losses.get(record.time_ms), self._scratch)
+            for record in findings.accidents
+        ]
+
+    def _of_accident(self, record: Record, loss: Loss | None, store: Store | None) -> Candidate:
+        assert record.accident is not None  # noqa: S101
+        part = Part(record, self._matching(record), store=store)
+        accident = record.accident
+        return self._candidate(part, loss, accident.kind, accident.base_ms, accident.noticed_ms)
+
+    def _of_earlier_release(self, loss: Loss) -> Candidate:
+        """Build a candidate from an earlier release's loss, which kept the preceding export."""
+        record, hit = storage.read_record(self._store, loss.export_ms), set(loss.queues)
+        places = {(state.db, state.master) for state in record.queues if state.name in hit}
+        for state in record.queues if loss.is_major else ():
+            # That release could not detect a flush in an empty queue, or in a refilled Bull queue.
+            if (state.db, state.master) in places and not (
+                state.jobs and state.progress.last_event
+            ):
+                hit.add(state.name)
+        later = [time_ms for time_ms in self.listing.times if time_ms > loss.export_ms][:1]
+        following = next(storage.newest_first(self._store, later), None)
+        states = [state for state in self._matching(record) if state.name in hit]
+        part = Part(record, states, following)
+        return self._candidate(
+            part, loss, selection.DELETION, loss.export_ms, max(later, default=0)
+        )
+
+    def _candidate(
+        self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
+    ) -> Candidate:
+        time_ms, names = part.record.time_ms, {state.name for state in part.queues}
+        accepted = {name for name in names if self.listing.has(time_ms, acceptance(name))}
+        is_accepted = self.listing.has(time_ms, ACCEPTED) or accepted == names
+        if not is_accepted:
+            part = replace(
+                part, queues=[state for state in part.queues if state.name not in accepted]
+            )
+        loss = loss and retention.classified(loss, self.listing)
+        quiet = names & {*loss.quiet} if loss else set()
+        lost = (names & {*loss.queues}) - quiet if loss else set()
+        missing = retention.missing(loss, self.listing) if loss and not is_accepted else ()
+        open_jobs = sum(unfinished(state.counts) for state in part.queues)
+        return Candidate(
+            time_ms, open_jobs, sum(state.jobs for state in part.queues) - open_jobs,
+            is_deletion=bool(lost), is_major=bool(loss and lost and loss.is_major),
+            is_open=not lost.isdisjoint(missing), is_quiet=bool(quiet), is_accepted=is_accepted,
+            kind=kind, base_ms=base_ms, noticed_ms=noticed_ms,
+            part=replace(part, undone=frozenset(loss.back if loss and not part.store else ())),
+        )  # fmt: skip
+
+    def _between_earlier_exports(self, since_ms: int | None, known: set[int]) -> list[Candidate]:
+        """Find accidents by comparing exports of earlier releases, which stored none."""
+        until_ms = self._newest.compared_since_ms or self._newest.time_ms
+        times = [
+            time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
+        ]
+        candidates, size, compared = list[Candidate](), 0, 0
+        with Masters(self._link) as masters:
+            server, db = live.Paired(masters, self._pairing), self._pairing.from_db
+            for after, before in pairwise(storage.newest_first(self._store, times)):
+                states = {state.name: state for state in after.queues}
+                end_ms = after.time_ms + after.took_ms
+                later = Later(after.time_ms, end_ms, states, after.counters, before.time_ms, db)
+                chosen = self._matching(before)
+                if before.time_ms in known or all(
+                    accidents.is_unchanged(state, later) for state in chosen
+                ):
+                    continue
+                if since_ms is None and (compared >= SEARCHED_EXPORTS or size > SEARCHED_BYTES):
+                    self._unsearched_ms = after.time_ms
+                    break
+                size, compared = size + before.size, compared + 1
+                lines = (line for line, _content in storage.lines(self._store, after))
+                try:
+                    findings = accidents.until_export(
+                        self._store, before, later, lines, server, into=self._scratch
+                    )
+                except ArchiveError as error:
+                    if error.code != "archive.damaged":
+                        raise
+                    self._unsearched_ms = self._unsearched_ms or after.time_ms
+                else:
+                    candidates += self._of_findings(findings)
+        return candidates
+
+
+def _choice(selected: Selection, since_ms: int | None = None) -> Choice:
+    parts = [
+        replace(candidate.part, is_named=candidate is selected.named)
+        for candidate in sorted(selected.chosen, key=lambda candidate: -candidate.time_ms)
+        if candidate.part
+    ]
+    not_undone = [
+        OtherAccident(accident.noticed_ms, accident.what, shown_time(accident.time_ms))
+        for accident in selected.left
+    ]
+    return Choice(parts, not_undone, since_ms)
+
+
+def require_listing(store: Store) -> Listing:
+    """List the store, and raise `archive.moment` if it has no export."""
+    listing = storage.listing(store)
+    if not listing.times:
+        raise _not_in_store(store, "no export is stored yet", "none has been completed")
+    return listing
+
+
+def stored_queues(store: Store) -> Iterator[set[Queue]]:
+    """Yield the queue names in each export and its losses, newest first, and in the journal."""
+    listing = storage.openable(store, require_listing(store))
+    for number, record in enumerate(storage.newest_first(store, listing.times)):
+        names = {state.name for state in record.queues}
+        for loss in filter(listing.holds, record.losses):
+            names.update(loss.queues)
+        yield names
+        if number == 0:
+            journal = segments.read(store, segments.since(listing.sizes, record.time_ms))
+            yield {block.name for segment in journal for block in segment.blocks}
+
+
+def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
+    listing = PLAIN.sturdis("archive", "list", str(store))
+    do = f"name a time with --to; `{listing}` shows the exports"
+    return ArchiveError("archive.moment", what, why=why, do=do)

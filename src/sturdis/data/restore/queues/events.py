@@ -1,0 +1,98 @@
+"""Reads from a queue's events stream what became of its jobs after an export."""
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import events as streams
+from sturdis.access.bullmq import rules
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.exports import live, retention
+from sturdis.data.archive.exports.records import QueueState
+from sturdis.model.bullmq import changes
+from sturdis.model.bullmq.events import Event, order
+from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, Queue
+
+
+class LastEvent(Struct, frozen=True):
+    """The last change of a job's state."""
+
+    kind: str = ""
+    """The event's kind; empty if the stream has no event for the job."""
+    detail: str = ""
+    """The return value, or the reason of the failure."""
+    time_ms: int = 0
+    is_reused: bool = False
+    """Whether a new job has taken its id since. The new job's events are ignored."""
+
+
+class Evidence(Struct, frozen=True):
+    """How much a queue's events stream shows of the time since the export."""
+
+    is_complete: bool
+    was_cleaned: bool
+    """Whether `Queue.clean` has removed jobs; its event does not say which."""
+    now_ms: int
+
+
+def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Knowledge, JobLine]:
+    """Explain a missing job from its last event. Also return the job in its last state."""
+    had_ended = job.state in FINISHED or job.state == ORPHANED
+    has_ended = had_ended or last.kind == "failed"
+    explained: rules.Fate | None = None
+    if last.kind == "removed":
+        explained = "removed"
+    elif last.kind == "completed" and job.state != "completed":
+        explained = "ran"
+    elif has_ended and seen.is_complete and not seen.was_cleaned:
+        is_retried = last.kind in ("waiting", "delayed")
+        explained = None if is_retried else "expired" if had_ended else "ran"
+    elif has_ended and not had_ended:
+        job = rules.as_failed(job, last.detail, last.time_ms)
+    is_not_due = job.state == "delayed" and float(job.place) / DELAY_UNIT > seen.now_ms
+    known = rules.Knowledge(
+        explained,
+        is_added_again=last.is_reused and rules.names_its_work(job.id),
+        was_running=not has_ended and (last.kind or job.state) == "active",
+        may_have_run=not (has_ended or seen.is_complete or is_not_due),
+    )
+    return known, job
+
+
+class Events:
+    """The events of one queue since an export, read when the object is created.
+
+    Args:
+        link: The connection to the queue's master, with its database selected.
+        queue: The queue on the live server.
+        exported: Its state in the export.
+    """
+
+    def __init__(self, link: Link, queue: Queue, exported: QueueState) -> None:
+        now = live.progress(link, queue)
+        self.was_deleted = retention.was_deleted(exported.progress, now)
+        self._was_cleaned = False
+        folded = []
+        # A new queue reuses ids, and only the `added` events tell its jobs from the exported ones.
+        if now.last_event and (now.is_untrimmed or not self.was_deleted):
+            later = streams.read(link, queue, exported.before.last_event, now.last_event)
+            folded = changes.fold(map(self._note_clean, later))
+        self._last, self._reused = changes.of_older_jobs(folded, exported.progress.last_event)
+        ends = (exported.before.last_event, exported.progress.last_event)
+        # Checked last, since the stream is trimmed while it is read.
+        is_complete = streams.holds(link, queue, *ends)
+        self.covers_restores = is_complete or now.is_untrimmed
+        """Whether the stream has every event since jobs of the export were first restored."""
+        self.evidence = Evidence(is_complete, self._was_cleaned, clock.now_ms())
+
+    def last(self, job: str) -> LastEvent:
+        """Return the last event of an exported job."""
+        if change := self._last.get(job):
+            return LastEvent(
+                change.state, change.detail, order(change.event)[0], job in self._reused
+            )
+        return LastEvent(is_reused=job in self._reused)
+
+    def _note_clean(self, event: Event) -> Event:
+        self._was_cleaned |= event.kind == "cleaned" and event.fields.get(b"count") != b"0"
+        return event

@@ -1,0 +1,404 @@
+"""Finds the lost jobs in a store of exports, and writes those to restore to an export file.
+
+They come from an accident's file, or from an export if an earlier release found the loss. Jobs that
+the live server has again are left out. See docs/backup-reference.md#exports.
+"""
+
+import shutil
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import restore_file, rules
+from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.access.bullmq.export_format import (
+    LISTED,
+    ORPHANED,
+    JobLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    Source,
+    to_bytes,
+    to_text,
+)
+from sturdis.access.bullmq.restore import survey
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.spill import spill
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import storage
+from sturdis.data.archive.exports.records import QueueState, Record
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore.queues import events, pauses
+from sturdis.data.restore.queues.events import Events
+from sturdis.data.restore.queues.outcomes import Options, Outcome
+from sturdis.errors import ArchiveError, OutputError
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import FINISHED, Queue
+
+SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
+"""The verdict on each job that is not simply restored, by the job's offset in the file."""
+
+
+class Part(Struct, frozen=True):
+    """A stored accident or export, and the queues to restore from it."""
+
+    record: Record
+    queues: Sequence[QueueState]
+    following: Record | None = None
+    """The export after this one; None for an accident. Jobs that it still has were not lost."""
+    store: Store | None = None
+    """The temporary store with the file, if the backup has not recorded the accident yet."""
+    is_named: bool = False
+    """Whether the user named it. Then jobs that vanished unexplained are restored too."""
+    undone: frozenset[Queue] = frozenset()
+    """The queues into which these jobs were restored before."""
+
+    def restores(self, policy: rules.Policy) -> set[Queue]:
+        """Return the queues to restore from this part. Other queues' jobs are only counted."""
+        kind = self.record.accident.kind if self.record.accident else "export"
+        is_doubtful = kind == "remove" or not (kind or self.is_named)
+        return (
+            set() if is_doubtful and not policy.removed else {state.name for state in self.queues}
+        )
+
+
+class SeenJobs:
+    """The jobs of newer exports, on disk."""
+
+    SCHEMA = "CREATE TABLE seen (job BLOB PRIMARY KEY) WITHOUT ROWID;"
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+
+    def add(self, line: JobLine | SchedulerLine) -> bool:
+        """Record a job or scheduler, and return whether it is new."""
+        query = "INSERT OR IGNORE INTO seen VALUES (?)"
+        return bool(self._database.execute(query, (self._key(line),)).rowcount)
+
+    def has(self, line: JobLine | SchedulerLine) -> bool:
+        """Return whether a job or scheduler is recorded."""
+        query = "SELECT 1 FROM seen WHERE job = ?"
+        return self._database.execute(query, (self._key(line),)).fetchone() is not None
+
+    @staticmethod
+    def _key(line: JobLine | SchedulerLine) -> bytes:
+        added = line.fields["timestamp"] if isinstance(line, JobLine) else ""
+        return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{added}")
+
+
+def destination(link: Link, queue: Queue) -> Queue:
+    """Return the queue to restore into: in its own database, unless the target names one."""
+    return queue if link.address.named_db is None else Queue(queue.prefix, queue.name)
+
+
+def find(
+    store: Store, parts: Sequence[Part], link: Link, path: Path, options: Options
+) -> list[Outcome]:
+    """Write the jobs that the server lacks and has not run to a new file. Only reads.
+
+    The newest part comes first, and decides about a job that several have.
+
+    Raises:
+        ArchiveError: `archive.damaged`; `archive.store`.
+        OutputError: `output.file`.
+        UsageError: `usage`: the release of BullMQ matters, and is not known.
+        RefusedError: The user may not read the queues.
+    """
+    outcomes: dict[Queue, Outcome] = {}
+    with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
+        newer, written = SeenJobs(db), list[Path]()
+        for number, part in enumerate(parts):
+            output, is_needed = folder / f"{number}.jsonl", bool(part.restores(options.policy))
+            if part.following:
+                _remember(newer, _fetch(store, part.following, folder))
+            try:
+                source = _fetch(part.store or store, part.record, folder)
+            except ArchiveError as error:
+                if is_needed or error.code != "archive.damaged":
+                    raise
+                continue  # `verify` reports it, and the jobs of the other exports must return
+            with spill(SCHEMA) as database:
+                comparison = _Comparison(
+                    masters, database, part, options, newer=newer, outcomes=outcomes
+                )
+                comparison.write(source, output)
+            if is_needed:
+                written.append(output)
+            if part is not parts[-1] and is_needed:
+                _remember(newer, source, {state.name for state in part.queues})
+        # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
+        storage.write_file(path, (chunk for file in reversed(written) for chunk in _chunks(file)))
+    return [*outcomes.values()]
+
+
+def save(source: Path, path: Path) -> None:
+    """Copy a file that `find` has written to a new one, which only its user can read.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    try:
+        path.touch(0o600, exist_ok=False)
+        shutil.copyfile(source, path)
+    except OSError as error:
+        what, why = f"{path} cannot be written", error.strerror or str(error)
+        do = "name another file with --export FILE"
+        raise OutputError("output.file", what, why=why, do=do) from error
+
+
+def _fetch(store: Store, record: Record, folder: Path) -> Path:
+    path = folder / "stored.jsonl"
+    path.unlink(missing_ok=True)
+    storage.write_file(path, storage.read(store, record))
+    return path
+
+
+def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
+    for _offset, line in restore_file.lines(path):
+        if isinstance(line, JobLine) and line.state == ORPHANED:
+            continue  # orphaned by an accident: only an older export has its state
+        if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
+            seen.add(line)
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(restore_file.CHUNK):
+            yield chunk
+
+
+class _Comparison:
+    """Compares a part of one export with the live server."""
+
+    def __init__(
+        self,
+        masters: Masters,
+        database: sqlite3.Connection,
+        part: Part,
+        options: Options,
+        *,
+        newer: SeenJobs,
+        outcomes: dict[Queue, Outcome],
+    ) -> None:
+        self._masters, self._database, self._part = masters, database, part
+        self._options, self._newer, self._outcomes = options, newer, outcomes
+        self._exported_queues = {state.name: state for state in part.queues}
+        self._restored = part.restores(options.policy)
+        for name in self._exported_queues:
+            outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
+        self._events: dict[Queue, Events] = {}
+        self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
+        self._next_jobs: dict[tuple[Queue, str], bool] = {}
+        """Whether the next job of a scheduler is needed to make it fire again."""
+        self._left_out: dict[Queue, tuple[str | None, str]] = {}
+        """Per queue, the last job omitted from its list, and the id ahead of that job.
+
+        The job behind the omitted one inherits that id as its place.
+        """
+        self._by_priority: set[Queue] = set()
+        """Queues whose waiting jobs have priorities, as in BullMQ 3."""
+        self._file = ""
+
+    def write(self, source: Path, path: Path) -> None:
+        # In this order: a job that is gone first cannot run after its events were read.
+        self._compare(source)
+        self._read_events()
+        self._compare_schedulers()
+        with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
+            file.write(filter(None, (self._line_to_restore(*pair) for pair in self._lines(source))))
+            file.finish()
+
+    def _compare(self, source: Path) -> None:
+        """Record which jobs the server has, and which were restored before."""
+        targets = {}
+        for name in self._exported_queues:
+            queue = self._outcomes[name].queue
+            targets[name] = Destination(self._masters.link_of(queue), queue, 0, again=False)
+        rows = (row for row in survey.verdicts(source, targets) if row[1] != "back")
+        self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
+        for _offset, line in self._lines(source):
+            self._file = line.file
+            if isinstance(line, SchedulerLine):
+                self._schedulers[queue_of(line), line.id] = line
+            elif (
+                isinstance(line, JobLine)
+                and line.state in LISTED
+                and restore_file.priority_of(line)
+            ):
+                self._by_priority.add(queue_of(line))
+
+    def _read_events(self) -> None:
+        for name, exported in self._exported_queues.items():
+            outcome = self._outcomes[name]
+            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+                queue_events = Events(link, outcome.queue, exported)
+            self._events[name] = queue_events
+            if name not in self._restored:
+                continue
+            outcome.was_deleted = queue_events.was_deleted
+            outcome.has_all_events = queue_events.evidence.is_complete
+            if accident := self._part.record.accident:
+                outcome.was_deleted = accident.kind in ("flush", "restart", "obliterate")
+                outcome.has_all_events = accident.kind in ("drain", "clean", "remove") and bool(
+                    exported.progress.last_event
+                )
+                names = [state.name for state in self._part.record.queues]
+                ran = dict(zip(names, accident.ran, strict=False))
+                outcome.jobs |= Counter(ran=ran.get(name, 0))
+
+    def _compare_schedulers(self) -> None:
+        """Select the schedulers to restore, and the next jobs that they need."""
+        for (name, scheduler), line in [*self._schedulers.items()]:
+            outcome, member, due = self._outcomes[name], to_bytes(scheduler), int(float(line.next))
+            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+                (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
+            if isinstance(score, bytes):
+                is_needed = float(score) == due
+            elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
+                is_needed = False
+            else:
+                is_needed = self._options.policy.removed or not outcome.has_all_events
+                outcome.removed_schedulers += [] if is_needed else [scheduler]
+            if isinstance(score, bytes) or not is_needed:
+                del self._schedulers[name, scheduler]
+            for job in layout.next_job_ids(member, due):
+                self._next_jobs[name, to_text(job)] = is_needed
+
+    def _line_to_restore(self, offset: int, line: QueuePart) -> QueuePart | None:
+        name = queue_of(line)
+        if isinstance(line, JobLine):
+            return self._job(name, offset, line)
+        if name not in self._restored:
+            return None
+        if isinstance(line, SchedulerLine):
+            return self._schedulers.get((name, line.id))
+        if isinstance(line, QueueLine):  # it follows the queue's jobs
+            outcome, has_priorities = self._outcomes[name], name in self._by_priority
+            outcome.major = line.major
+            pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
+            return replace(line, major=outcome.pause_as or line.major)
+        return None if self._is_undone(name) else line
+
+    def _is_undone(self, name: Queue) -> bool:
+        """Return whether a queue was restored before, so that what it lacks was removed since."""
+        return name in self._part.undone and not self._options.again
+
+    def _job(self, name: Queue, offset: int, job: JobLine) -> JobLine | None:
+        query = "SELECT verdict FROM verdicts WHERE at = ?"
+        (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
+        was_listed, place = job.state in LISTED, job.place
+        is_in_newer = self._newer.has(job)
+        if is_in_newer and not self._part.following:
+            return None
+        known, job = self._knowledge(name, job, verdict)
+        if is_in_newer and not known.explained:
+            known = rules.Knowledge("later")
+        elif self._is_undone(name) and verdict == "back":
+            known = rules.Knowledge("restored_before")  # a later accident erased the marks
+        fate = rules.fate_of(known, self._options.policy)
+        self._outcomes[name].count(job.id, fate)
+        if fate in rules.RESTORED:
+            self._outcomes[name].has_repeats |= verdict == "before"
+            self._outcomes[name].files.add(job.file)
+            job = rules.returning(job, fate, self._events[name].evidence.now_ms)
+            self._outcomes[name].deduplicated += "deid" in job.fields and job.state not in FINISHED
+        if was_listed:  # the job that was ahead of it may be left out
+            left_out, its_place = self._left_out.get(name, (None, ""))
+            place = its_place if place == left_out else place
+            if job.state not in LISTED or fate not in (*rules.RESTORED, "present"):
+                self._left_out[name] = (job.id, place)
+            else:
+                job = replace(job, place=place)
+        return job if fate in rules.RESTORED else None
+
+    def _knowledge(
+        self, name: Queue, job: JobLine, verdict: str
+    ) -> tuple[rules.Knowledge, JobLine]:
+        """Return what the server shows about a job, and the job in its last known state."""
+        queue_events = self._events[name]
+        last, is_needed = queue_events.last(job.id), self._next_jobs.get((name, job.id))
+        if verdict == "present":
+            return rules.Knowledge("present"), job
+        if is_needed is False:
+            return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
+        # The queue's own retention leaves no hash behind.
+        evidence = (
+            replace(queue_events.evidence, was_cleaned=True)
+            if verdict == "unplaced"
+            else queue_events.evidence
+        )
+        job = rules.with_results(job, dict(self._results(name, job)))
+        if self._part.record.accident:
+            known, as_seen = self._judge_lost(job, last, verdict)
+        else:
+            known, as_seen = events.interpret(job, last, evidence)
+        if is_needed:
+            known, as_seen = (
+                replace(known, drives_scheduler=True, is_added_again=False),
+                replace(job, doubt=""),
+            )
+        if verdict == "duplicate":
+            known = replace(known, is_added_again=True)
+        if verdict == "before":
+            known = self._after_restore(queue_events, job, known)
+        return known, as_seen
+
+    def _judge_lost(
+        self, job: JobLine, last: events.LastEvent, verdict: str
+    ) -> tuple[rules.Knowledge, JobLine]:
+        """Return what is known about a job in an accident's file, and the job's last state."""
+        doubt, job = job.doubt, replace(job, doubt="")
+        if verdict != "before":  # it has been gone since, so events of its id are another job's
+            last = events.LastEvent(is_reused=last.is_reused)
+        is_certain = doubt not in ("may_have_run", "vanished")
+        noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
+        known, job = events.interpret(job, last, events.Evidence(is_certain, True, noticed_ms))  # noqa: FBT003
+        if doubt == "reused":
+            known = replace(known, is_added_again=True)
+        elif doubt == "removed" or (doubt == "vanished" and not self._part.is_named):
+            known = replace(known, explained=known.explained or doubt)
+        return known, job
+
+    def _after_restore(
+        self, queue_events: Events, job: JobLine, known: rules.Knowledge
+    ) -> rules.Knowledge:
+        """Return what is known about a job that was restored before, and is gone again."""
+        if queue_events.last(Conflict.of(job).new_id).kind in FINISHED:
+            return rules.Knowledge("ran")
+        # Under a reused id the events are another job's, and this one may be there as `new_id`.
+        if queue_events.covers_restores and not queue_events.last(job.id).is_reused:
+            return known
+        if self._options.again:
+            return replace(known, may_have_run=True)
+        return rules.Knowledge(known.explained or "restored_before")
+
+    def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
+        """Yield the awaited children that have completed since, with their return values."""
+        if not parent.dependencies:
+            return
+        for queue, queue_events in self._events.items():
+            if queue.db != name.db:
+                continue
+            base = queue.key("")
+            for child in parent.dependencies:
+                if child.startswith(base):
+                    last = queue_events.last(child.removeprefix(base))
+                    if last.kind == "completed":
+                        yield child, last.detail
+
+    def _lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
+        return (
+            pair
+            for pair in restore_file.lines(source)
+            if queue_of(pair[1]) in self._exported_queues
+        )

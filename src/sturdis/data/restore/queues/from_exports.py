@@ -1,0 +1,139 @@
+"""Exports as the source of a restore of queues."""
+
+# ruff: noqa: ARG002  the protocol has arguments that only the stream needs
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.releases import BULL
+from sturdis.access.local import clock
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.exports import storage
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore import points, times
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.queues import choice, exports, names
+from sturdis.data.restore.queues.outcomes import SHOWN, Found, Request, left_out
+from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.text import units
+
+
+@dataclass(frozen=True)
+class ExportsSource:
+    """See `run.Source`."""
+
+    store: Store
+    needs_server: ClassVar[bool] = True
+    extent: ClassVar[str] = "that the exports show"
+    unused_options: ClassVar[dict[str, str]] = {"--server": "exports need no scratch server"}
+
+    def prepare(
+        self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
+    ) -> Request:
+        """See `Source.prepare`."""
+        points.refuse_time_of_day(self.store, (), moment)
+        return replace(request, sentinels=server.sentinels if server else None)
+
+    def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
+        """See `Source.look_up`."""
+        exported = choice.require_listing(self.store).times
+        unopened = encryption.unopened(self.store, exported)
+        with encryption.searching(unopened):
+            stored = choice.stored_queues(self.store)
+            return names.look_up(typed, stored, unopened.until_ms if unopened else exported[0])
+
+    def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
+        """See `Source.find`."""
+        if link is None:
+            raise ValueError("exports are compared with a live server")
+        store = self.store
+        unopened = left_out(
+            encryption.unopened(store, storage.listing(store).times), request.wanted
+        )
+        with temporary_folder("accidents") as folder:
+            scratch = FolderStore(str(folder))
+            chooser = choice.Chooser(store, link, request.queues, scratch, request.sentinels)
+            with encryption.searching(unopened):
+                chosen = chooser.choose(request.wanted, only=request.only)
+            outcomes = exports.find(store, chosen.parts, link, path, request.options)
+        records = [part.record for part in chosen.parts if part.restores(request.options.policy)]
+        return Found(
+            outcomes=outcomes,
+            others=chosen.others,
+            since_ms=chosen.since_ms,
+            start_ms=chooser.listing.times[0],
+            end_ms=chooser.listing.times[-1],
+            exports=[
+                record.accident.base_ms if record.accident else record.time_ms for record in records
+            ],
+            accidents=[record.accident for record in records if record.accident],
+            exported_queues={state.name for part in chosen.parts for state in part.queues},
+            is_journaled=chooser.is_journaled,
+            unopened=unopened,
+        )
+
+    def require_coverage(
+        self, request: Request, found: Found, what: str, *, has_server: bool
+    ) -> None:
+        """See `Source.require_coverage`. The live server was compared, so nothing was missed."""
+
+    def heading(self, found: Found) -> Iterator[str]:
+        """See `Source.heading`."""
+        for accident in found.accidents[:SHOWN]:
+            kind = accident.kind or "jobs left unseen"
+            yield f"undoes   {kind}, noticed at {times.shown(accident.noticed_ms)}"
+        if len(found.accidents) > SHOWN:
+            yield f"undoes   {len(found.accidents) - SHOWN:,} more; --json lists all"
+        if unsaved := sum(accident.unsaved for accident in found.accidents):
+            yield f"lacks    {units.counted(unsaved, 'job')} whose data was not yet backed up"
+        bulls = [
+            str(outcome.queue)
+            for outcome in found.outcomes
+            if outcome.major == BULL and outcome.jobs["lost"]
+        ]
+        if bulls and found.exports:
+            since = times.shown(max(found.exports))
+            yield f"unknown  which jobs of {units.listed(bulls, SHOWN)} were removed since {since}"
+            yield "         Bull does not publish that, so cancelled jobs of that time return too"
+        if found.exports and (not found.is_journaled or len(found.accidents) < len(found.exports)):
+            time_ms = min(found.exports)
+            age = units.lasting((clock.now_ms() - time_ms) / 1000)
+            yield f"export   {times.shown(time_ms)}, {age} ago"
+            yield "         jobs that were added after it are not in it, and may not return"
+        if found.since_ms is not None and found.since_ms < found.start_ms:
+            yield f"exports  begin at {times.shown(found.start_ms)}, after the time that you named"
+            yield (
+                "         what was deleted before the first is not in the store; it cannot return"
+            )
+
+    def values(self, found: Found) -> dict[str, object]:
+        """See `Source.values`."""
+        since_export = [
+            queue_values(outcome.queue)
+            | {"jobs": dict(outcome.jobs), "removed_schedulers": outcome.removed_schedulers}
+            | {"has_all_events": outcome.has_all_events, "paused": bool(outcome.pause_as)}
+            for outcome in found.outcomes
+        ]
+        return {
+            "export_ms": max(found.exports, default=found.end_ms),
+            "first_export_ms": found.start_ms,
+            "exports_ms": found.exports,
+            "since_export": since_export,
+            "accidents": [
+                {
+                    "accident": accident.kind or None,
+                    "time_ms": accident.noticed_ms,
+                    "unsaved": accident.unsaved,
+                }
+                for accident in found.accidents
+            ],
+            "unseen": [],
+        }

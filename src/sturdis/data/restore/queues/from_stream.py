@@ -1,0 +1,193 @@
+"""The replication stream as the source of a restore of queues."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from msgspec.structs import replace
+
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.pairing import Server, pair
+from sturdis.data.archive.status import status_of
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.restore import points, times
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import (
+    AtOffset,
+    AtTime,
+    BeforeAccident,
+    BeforeFlush,
+    Latest,
+    no_snapshot,
+)
+from sturdis.data.restore.queues import accidents, names, pauses, stream
+from sturdis.data.restore.queues.outcomes import (
+    SHOWN,
+    Found,
+    OtherAccident,
+    Request,
+    Scope,
+    left_out,
+)
+from sturdis.errors import ArchiveError
+from sturdis.model.bullmq.queues import Queue, named
+from sturdis.model.commands import PLAIN
+
+CATCH_UP = (
+    "If the archiver is stopped, start it first, and repeat this command when it has caught up"
+)
+
+
+@dataclass(frozen=True)
+class StreamSource:
+    """See `run.Source`."""
+
+    store: Store
+    address: str
+    """The store's address as the user typed it."""
+    needs_server: ClassVar[bool] = False
+    extent: ClassVar[str] = "in the time that the archive covers"
+    unused_options: ClassVar[dict[str, str]] = {
+        "--again": "it is for --queue with a store of exports, which do not show what has run"
+    }
+
+    def prepare(
+        self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
+    ) -> Request:
+        """See `Source.prepare`."""
+        if server:
+            server.require_one_server("restore --queue", "name the single server that was archived")
+            with server.link() as link:
+                request = replace(request, is_current=wait_for_archiver(self.store, link, warn))
+        chains = segments.chains(self.store)
+        points.refuse_time_of_day(self.store, chains, moment)
+        if isinstance(request.wanted, AtTime | AtOffset):
+            meant = points.resolve(self.store, chains, request.wanted)
+            if meant.doubt:
+                warn(meant.doubt)
+                request = replace(request, wanted=meant.point)
+        return request
+
+    def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
+        """See `Source.look_up`."""
+        restorable, unopened = encryption.searchable(self.store, segments.chains(self.store))
+        if not restorable:
+            raise no_snapshot()
+        start_ms = min(chain.snapshots[0].time_ms for chain in restorable)
+        stored = stream.stored_queues(self.address, [*map(named, typed)], program, tell)
+        with encryption.searching(unopened):
+            return names.look_up(typed, stored, unopened.until_ms if unopened else start_ms)
+
+    def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
+        """See `Source.find`."""
+        # The stream does not list its databases, so none is moved, whichever server this is.
+        db = pair(Server(), set(), Server(db=link.address.named_db if link else None)).from_db
+        queues = [
+            queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
+        ]
+        store, unarchived_server = self.store, None if request.is_current else link
+        chains = segments.chains(store)
+        restorable, unopened = encryption.searchable(store, chains)
+
+        def undo(since: AtTime | AtOffset, *, only: bool) -> Found:
+            path.unlink(missing_ok=True)
+            policy, server = request.options.policy, request.server
+            undo_request = stream.UndoRequest(
+                request.store, since, queues, policy, server, only, db
+            )
+            return stream.find(undo_request, path, tell, unarchived_server)
+
+        result, earlier, wanted = None, list[Event](), request.wanted
+        if not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
+            since = points.resolve(store, chains, wanted).point
+            assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
+            if unopened and isinstance(since, AtTime):
+                opened = AtTime(max(since.time_ms, restorable[0].snapshots[0].time_ms))
+                result = replace(undo(opened, only=request.only), since_ms=since.time_ms)
+            else:
+                result = undo(since, only=request.only)
+        else:
+            if unarchived_server and restorable and not isinstance(wanted, BeforeAccident):
+                # The archiver may have gone down with the server, and missed the accident.
+                end = accidents.Restart.after(store, restorable[-1])
+                result = undo(AtOffset(end.offset, end.history), only=True)
+            if not (result and result.events):
+                chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
+                with encryption.searching(unopened):
+                    accident, earlier = chooser.choose(wanted)
+                result = undo(AtOffset(accident.offset, accident.history), only=True)
+        if link and request.options.pause:
+            with Masters(link) as masters:
+                for outcome in result.outcomes:
+                    pauses.plan(masters, outcome, request.options)
+        not_undone = [*map(OtherAccident.of, earlier), *result.others]
+        return replace(result, others=not_undone, unopened=left_out(unopened, wanted))
+
+    def require_coverage(
+        self, request: Request, found: Found, what: str, *, has_server: bool
+    ) -> None:
+        """See `Source.require_coverage`."""
+        is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
+        if not request.is_current or (is_after_end and not has_server):
+            last_ms = found.end_ms
+            why = (
+                f"the archive ends at {times.shown(last_ms)}, and the server may have written since"
+            )
+        elif found.gaps:
+            last_ms, until = found.gaps[0].since_ms, times.shown(found.gaps[0].until_ms)
+            why = f"nothing was archived between {times.shown(last_ms)} and {until}"
+        else:
+            return
+        last = PLAIN.sturdis("restore", request.store, "--to", shown_time(last_ms), "--into", "DIR")
+        do = f"{last}    gives the jobs as they were before that; some may have run since"
+        raise ArchiveError(
+            "archive.behind",
+            what,
+            why=why,
+            do=do
+            if has_server or found.gaps
+            else "add --into redis://HOST:PORT, to compare with it",
+        )
+
+    def heading(self, found: Found) -> Iterator[str]:
+        """See `Source.heading`."""
+        if found.since_ms is not None:
+            yield f"since    {times.shown(found.since_ms)}"
+        accidents = [event for event in found.events if event.kind != "remove"]
+        for event in accidents[:SHOWN]:
+            yield f"undoes   {times.shown(event.time_ms)}  {event}"
+        if len(accidents) > SHOWN:
+            yield f"undoes   {len(accidents) - SHOWN:,} more; --json lists all"
+        for gap in found.gaps[:SHOWN]:
+            yield f"gap      {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
+        if found.gaps:
+            yield "         jobs added in a gap are unknown; a lost job that ran in one runs again"
+        if found.since_ms is not None and found.since_ms < found.start_ms:
+            yield f"archive  begins at {times.shown(found.start_ms)}"
+        yield f"archive  ends at {times.shown(found.end_ms)}"
+
+    def values(self, found: Found) -> dict[str, object]:
+        """See `Source.values`."""
+        return {
+            "accidents": [event.values() for event in found.events if event.kind != "remove"],
+            "archive_end_ms": found.end_ms,
+            "gaps": [{"since_ms": gap.since_ms, "until_ms": gap.until_ms} for gap in found.gaps],
+        }
+
+
+def wait_for_archiver(store: Store, link: Link, warn: Callable[[str], None]) -> bool:
+    """Wait until the archive has all of the server's writes. If not, warn and return False."""
+    status = status_of(store, link)
+    if status.behind != 0:
+        warn(
+            f"the archive may lack the latest writes: {status.problems[0]}. Later deletions may be"
+            f" missed, and a job that was restored in another way since may run again. {CATCH_UP}"
+        )
+    return status.behind == 0

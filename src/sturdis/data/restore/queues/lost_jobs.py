@@ -1,0 +1,198 @@
+"""Turns the losses of a `History` into the lines of an export."""
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import rules
+from sturdis.access.bullmq.export_format import (
+    WHOLE,
+    WHOLE_FORMAT,
+    JobLine,
+    KeyLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_text,
+)
+from sturdis.access.bullmq.rules import Policy
+from sturdis.data.restore.queues.history import (
+    History,
+    Job,
+    Loss,
+    Words,
+    scored_members,
+    update_hash,
+)
+from sturdis.data.restore.queues.outcomes import Outcome
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import Queue
+
+Load = Callable[[int], QueuePart]
+"""Returns the exported line for a reference that was passed to `History.begin`."""
+
+
+class LostJobs:
+    """Decides which of a queue's lost jobs are restored, and builds their export lines."""
+
+    def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
+        self.queue, self.history, self._policy = queue, history, policy
+        wanted = ("lost", "added again") if policy.new_ids else ("lost",)
+        self._newest = {loss.job.id: loss for loss in history.losses if loss.fate in wanted}
+        self._next_jobs = {
+            job
+            for name, scheduler in history.lost_schedulers.items()
+            for job in layout.next_job_ids(name, int(float(scheduler.next)))
+        }
+        self.outcome = Outcome(queue, major=history.major)
+        self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
+        self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
+        self.restored: list[Loss] = []
+        self.reused: list[Loss] = []
+        """Left out, since the application has added the same work again."""
+        for loss in history.losses:
+            self.outcome.count(to_text(loss.job.id), fate := self.fate_of(loss))
+            if fate in rules.RESTORED:
+                self.restored.append(loss)
+            elif fate == "reused":
+                self.reused.append(loss)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to restore for this queue."""
+        return not (self.restored or self.history.lost_schedulers or self.history.lost_settings)
+
+    def fate_of(self, loss: Loss) -> rules.Fate:
+        """Decide whether a lost job is restored, and if not, why."""
+        job = loss.job
+        if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
+            return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
+        is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
+        known = rules.Knowledge(
+            is_added_again=loss.fate == "added again" or is_older,
+            was_running=job.state == "active" and loss.was_locked,
+            drives_scheduler=job.id in self._next_jobs and not is_older,
+        )
+        return rules.fate_of(known, self._policy)
+
+    def is_interrupted(self, loss: Loss) -> bool:
+        """Return whether a job was active when it was lost, and is restored as failed."""
+        return loss.job.state == "active" and self.fate_of(loss) == "interrupted"
+
+    def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
+        """Yield the lines of an export named `file`, with children before their parents."""
+        history, queue = self.history, self.queue
+        common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
+        common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+        empty = JobLine(state="", id="", fields={}, place="", **common)
+        ahead = self._jobs_ahead()
+        self.outcome.files.add(file)
+        for loss in sorted(self.restored, key=_file_order):
+            saved = empty if loss.job.source is None else load(loss.job.source)
+            line = _with_writes(saved if isinstance(saved, JobLine) else empty, loss.job)
+            line = replace(line, id=self._id(loss), major=history.major, **common)
+            yield self._placed(line, loss, ahead)
+        for name, scheduler in history.lost_schedulers.items():
+            values = {
+                "id": to_text(name),
+                "next": to_text(scheduler.next),
+                "fields": scheduler.fields,
+            }
+            yield SchedulerLine(kind="scheduler", **(common | values))
+        for key in map(load, history.lost_keys):
+            if isinstance(key, KeyLine):
+                yield replace(key, **common)
+        for name, (job, expires) in history.lost_deduplication.items():
+            if expires != b"-1":  # otherwise it returns with its job
+                content = {"key": to_text(name), "values": [to_text(job)], "expires": int(expires)}
+                yield KeyLine(kind="key", **(common | content))
+        yield QueueLine(
+            kind="queue",
+            major=history.major,
+            settings=history.lost_settings,
+            is_paused="paused" in history.lost_settings,
+            last_id=history.last_id,
+            **common,
+        )
+
+    def _id(self, loss: Loss) -> str:
+        job = loss.job
+        return to_text(job.id if self._newest[job.id] is loss else job.id + b"-" + job.timestamp)
+
+    def _jobs_ahead(self) -> dict[int, str]:
+        """Map `id(loss)` of each job restored as waiting to the id of the job ahead of it."""
+        listed = [
+            (loss.job.state == "waiting", loss.job.rank, self._id(loss), id(loss))
+            for loss in self.restored
+            if loss.job.state in ("waiting", "active") and not self.is_interrupted(loss)
+        ]
+        survivors = (job for job in self.history.jobs.values() if job.state == "waiting")
+        order = sorted(chain(listed, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
+        names = ("", *(name for _waits, _rank, name, _loss in order))
+        return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
+
+    def _placed(self, line: JobLine, loss: Loss, ahead: Mapping[int, str]) -> JobLine:
+        state, place = loss.job.state, ahead.get(id(loss), to_text(loss.job.score))
+        if state == "waiting" and self.history.has_paused_list:
+            state = "paused" if "paused" in self.history.lost_settings else state
+        line = replace(line, state=state, place=place)
+        return rules.returning(line, self.fate_of(loss), loss.time_ms)
+
+
+def _file_order(loss: Loss) -> tuple[bool, float]:
+    """Sort key that puts children before parents, although a flow is added parent first."""
+    job = loss.job
+    is_parent = job.state == "waiting-children"
+    return is_parent, -job.rank if is_parent and job.source is None else job.rank
+
+
+def _with_writes(line: JobLine, job: Job) -> JobLine:
+    """Return the content of a job after the writes that followed its export."""
+    if not job.writes:
+        return line
+    logs, deduplication = list(line.logs), line.deduplication
+    parts = {b"": dict(line.fields), b"dependencies": dict.fromkeys(line.dependencies, "")}
+    for name in layout.ENDED_CHILDREN:
+        pairs = getattr(line, name)
+        parts[name.encode()] = dict(zip(pairs[::2], pairs[1::2], strict=True))
+    for words in job.writes:
+        if words[1] == b"de":
+            deduplication = [*map(to_text, words[2:])]
+        elif words[1] == b"logs":
+            logs = _update_list(logs, words)
+        else:
+            _update_collection(parts[words[1]], words)
+    ended = {name: [*chain(*parts[name.encode()].items())] for name in layout.ENDED_CHILDREN}
+    return replace(
+        line,
+        fields=parts[b""],
+        logs=logs,
+        dependencies=[*parts[b"dependencies"]],
+        deduplication=deduplication,
+        **ended,
+    )
+
+
+def _update_list(entries: list[str], words: Words) -> list[str]:
+    if words[0] == b"RPUSH":
+        entries += map(to_text, words[2:])
+    elif words[0] == b"LTRIM":
+        return entries[int(words[2]) : int(words[3]) + 1 or None]
+    return [] if words[0] == b"DEL" else entries
+
+
+def _update_collection(members: dict[str, str], words: Words) -> None:
+    """Apply a command to a hash, or to a set or sorted set that is kept like one."""
+    match words[0]:
+        case b"DEL":
+            members.clear()
+        case b"SADD":
+            members.update(dict.fromkeys(map(to_text, words[2:]), ""))
+        case b"ZADD":
+            members.update(
+                (to_text(member), to_text(score)) for member, score in scored_members(words)
+            )
+        case name:
+            update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, words)

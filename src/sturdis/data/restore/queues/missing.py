@@ -1,0 +1,188 @@
+"""`archive missing`: jobs that an archive has, and that its server has lost.
+
+After a power cut, the server has only what reached its disk, while the archive may have more. Both
+states are in the archive: the end of one chain, and the next chain's first snapshot. Deletions in
+the stream count too, if `archive status` reports them.
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.export_format import to_text
+from sturdis.access.bullmq.rules import RESTORED, Policy, names_its_work
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask
+from sturdis.data.archive import segments
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import AtTime
+from sturdis.data.restore.queues import stream
+from sturdis.data.restore.queues.accidents import Restart
+from sturdis.data.restore.queues.history import Loss
+from sturdis.data.restore.queues.lost_jobs import LostJobs
+from sturdis.data.restore.queues.outcomes import Found
+from sturdis.model.bullmq.queues import Queue
+
+AT_ONCE = 1000
+
+RAN = {"completed": "yes", "failed": "yes", "active": "perhaps"}
+"""Whether a job has run, by its last state in the archive. Other states mean "no"."""
+
+
+class Gap(Struct, frozen=True):
+    """An interval after which the server had other data than before."""
+
+    since_ms: int
+    """The last restore point before it."""
+    until_ms: int
+    """When archiving resumed. For a deletion, the same as `since_ms`."""
+    cause: str = "restart"
+
+
+class MissingRequest(Struct, frozen=True):
+    """Where and how far back to search."""
+
+    store: str
+    """The address of the archive's store."""
+    since_ms: int
+    """Gaps that ended earlier are left out."""
+    server: str | None = None
+    """The scratch server's program; None picks an installed one that reads the snapshots."""
+    policy: Policy = Policy()
+
+
+class Group(Struct, frozen=True):
+    """The jobs of a queue that were in one state before a gap, and are missing after it."""
+
+    gap: Gap
+    queue: Queue
+    state: str
+    ran: str
+    """"yes", "no", "perhaps" (they were active) or "unknown" (they may have run in the gap)."""
+
+
+class Report(Struct, frozen=True):
+    """The jobs and schedulers that the server has lost."""
+
+    ids: dict[Group, list[str]]
+    """Job ids by group. If a live job has taken an id, the new id for a restore is given."""
+    schedulers: dict[Queue, list[str]]
+    found: Found | None = None
+    """The details of the search; None if the archive has no gap and no loss."""
+    saved: int | None = None
+    """The number of jobs in the export file; None if no file was written."""
+    losses: Sequence[Shrinkage] = ()
+    """All losses that fail `archive status`, including those older than the search."""
+    problems: Sequence[str] = ()
+    """Of exports, those losses with their advice."""
+
+    @property
+    def has_missing(self) -> bool:
+        """Whether any job or scheduler is missing, or `archive status` reports a loss."""
+        return bool(self.ids or self.schedulers or self.losses or self.problems)
+
+
+def search(request: MissingRequest, live: Link | None, path: Path | None, tell: Tell) -> Report:
+    """Return what a server has lost, the oldest loss first.
+
+    Args:
+        request: Where to look.
+        live: The live server. If it is given, jobs that it has again are left out.
+        path: A new export file for the restorable jobs. It is not written if there are none.
+        tell: Called with the progress.
+
+    Raises:
+        UsageError: `usage.store`.
+        SturdisError: As for `restore`; `output.file`.
+    """
+    store = open_store(request.store)
+    chains = segments.chains(store)
+    listed = shrinkage.listed(store, chains, shrinkage.reviewed(store))
+    losses = [loss for loss in listed if not loss.unknown]
+    deletions = [
+        loss for loss in losses if loss.cause != "restart" and loss.time_ms >= request.since_ms
+    ]
+    starts_ms = [loss.time_ms - 1 for loss in deletions]
+    for chain, following_chain in pairwise(chain for chain in chains if chain.snapshots):
+        if following_chain.snapshots[0].time_ms >= request.since_ms:
+            starts_ms.append(chain.snapshots[0].time_ms)
+    if not starts_ms:
+        return Report({}, {}, losses=losses)
+    since = AtTime(min(starts_ms))
+    undo = stream.UndoRequest(request.store, since, (), request.policy, request.server)
+    with temporary_folder("missing") as folder:
+        replay = stream.Search(undo, folder, tell)
+        lost, saved = replay.follow(positions={loss.position for loss in deletions}), None
+        if path and not all(jobs.is_empty for jobs in lost):
+            replay.write(lost, path, "name another file with --export FILE")
+            saved = sum(len(jobs.restored) for jobs in lost)
+    result = replay.found(lost)
+    schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}
+    return Report(_by_group(live, lost, result), schedulers, result, saved, losses)
+
+
+def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dict[Group, list[str]]:
+    """Return the ids of the missing jobs, the oldest loss first."""
+    gaps = {gap.since_ms: Gap(gap.since_ms, gap.until_ms) for gap in result.gaps}
+    deletions = [event for event in result.events if not isinstance(event, Restart)]
+    ids: dict[Group, list[str]] = {}
+    for jobs in lost:
+        for loss, name in _still_missing(live, jobs):
+            gap = gaps[loss.time_ms] if loss.is_of_gap else _cause(loss, jobs.queue, deletions)
+            ran = "unknown" if loss.fate == "vanished" else RAN.get(loss.job.state, "no")
+            if gap is not None:
+                ids.setdefault(Group(gap, jobs.queue, loss.job.state, ran), []).append(name)
+    return dict(sorted(ids.items(), key=lambda pair: pair[0].gap.since_ms))
+
+
+def _cause(loss: Loss, queue: Queue, deletions: Sequence[Event]) -> Gap | None:
+    """Return the last accident that can have taken a job."""
+    for event in reversed(deletions):
+        has_hit = event.db in (None, queue.db or 0) and event.base in (b"", queue.base_bytes)
+        if has_hit and event.time_ms <= loss.time_ms:
+            return Gap(event.time_ms, event.time_ms, event.kind)
+    return None
+
+
+def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, str]]:
+    """Yield the jobs that were lost, with their ids; with a server, those that it lacks."""
+    losses = [loss for loss in lost.history.losses if loss.is_of_gap or loss.fate == "lost"]
+    if live is None:
+        yield from ((loss, to_text(loss.job.id)) for loss in losses)
+        return
+    losses = [loss for loss in losses if lost.fate_of(loss) in (*RESTORED, "vanished")]
+    for start in range(0, len(losses), AT_ONCE):
+        yield from _lacking(live, lost.queue, losses[start : start + AT_ONCE])
+
+
+def _lacking(live: Link, queue: Queue, losses: Sequence[Loss]) -> Iterator[tuple[Loss, str]]:
+    names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
+    commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
+    with keyspace.selected(live, queue.db or 0):
+        replies = iter(ask(live, commands))
+    for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
+        losses, names, replies, replies, strict=True
+    ):
+        if old_timestamp is None and new_timestamp is None:
+            yield loss, to_text(old_id)
+        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and not names_its_work(
+            to_text(old_id)
+        ):
+            yield loss, to_text(new_id)
+
+
+def _lost_schedulers(live: Link | None, lost: LostJobs) -> list[str]:
+    names = sorted(lost.history.lost_schedulers)
+    if live and names:
+        queue = lost.queue
+        with keyspace.selected(live, queue.db or 0):
+            scores = ask(live, [("ZSCORE", queue.key("repeat"), name) for name in names])
+        names = [name for name, score in zip(names, scores, strict=True) if score is None]
+    return [*map(to_text, names)]

@@ -1,0 +1,83 @@
+"""`archive missing` for a store of exports: the jobs in the files of its open losses."""
+
+from collections.abc import Container
+from pathlib import Path
+
+from sturdis.access.bullmq import restore_file, scripts
+from sturdis.access.bullmq.export_format import JobLine, QueuePart, SchedulerLine
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.reach.reached import Reached
+from sturdis.data.archive.exports import inventory, storage
+from sturdis.data.archive.exports.records import Loss
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore.queues import exports
+from sturdis.data.restore.queues.choice import Chooser
+from sturdis.data.restore.queues.exports import Part
+from sturdis.data.restore.queues.missing import RAN, Gap, Group, MissingRequest, Report
+from sturdis.data.restore.queues.outcomes import Found, Options
+from sturdis.errors import UsageError
+from sturdis.model.bullmq.queues import Queue
+
+
+def search(
+    store: Store, request: MissingRequest, server: Reached | None, path: Path | None
+) -> Report:
+    """Return what a server has lost, as `missing.search` does; `since_ms` does not limit it.
+
+    Raises:
+        UsageError: `usage`: there is a `path` but no server.
+        SturdisError: As for a restore of queues.
+    """
+    status = inventory.status(store, server)
+    losses = [loss for loss in status.held if loss.is_major]
+    problems = status.problems[len(status.faults) :]
+    if server is None:
+        if path:
+            why = "only the server shows which jobs of a store of exports are back"
+            raise UsageError("usage", "--export needs the server", why=why, do="name it too")
+        parts = [Part(storage.record_of(store, loss), ()) for loss in losses]
+        return Report(*_listed(store, losses, parts, None), problems=problems)
+    with (
+        temporary_folder("missing") as folder,
+        server.link() as link,
+        scripts.allowed(link, f"{server.name} refuses to show its queues"),
+    ):
+        chooser = Chooser(store, link, (), FolderStore(str(folder / "new")), server.sentinels)
+        parts = [chooser.part_of(loss) for loss in losses]
+        lost = folder / "lost.jsonl"
+        outcomes = exports.find(store, parts[::-1], link, lost, Options(request.policy))
+        lacking = {_identity(line) for _offset, line in restore_file.lines(lost)}
+        ids, schedulers = _listed(store, losses, parts, lacking)
+        saved = None
+        if path and (ids or schedulers):
+            exports.save(lost, path)
+            saved = sum(map(len, ids.values()))
+    search_result = Found(outcomes=outcomes, start_ms=0, end_ms=0)
+    return Report(ids, schedulers, search_result, saved, problems=problems)
+
+
+def _identity(line: QueuePart) -> tuple[object, ...]:
+    timestamp = line.fields["timestamp"] if isinstance(line, JobLine) else ""
+    return restore_file.queue_of(line), getattr(line, "id", ""), timestamp
+
+
+def _listed(
+    store: Store, losses: list[Loss], parts: list[Part], lacking: Container[object] | None
+) -> tuple[dict[Group, list[str]], dict[Queue, list[str]]]:
+    """Return the ids of the losses' jobs and schedulers; with `lacking`, only of those in it."""
+    ids: dict[Group, list[str]] = {}
+    schedulers: dict[Queue, list[str]] = {}
+    for loss, part in zip(losses, parts, strict=True):
+        time_ms = loss.noticed_ms or loss.export_ms
+        gap = Gap(time_ms, time_ms, loss.kind or "deletion")
+        for line, _content in storage.lines(part.store or store, part.record):
+            queue = restore_file.queue_of(line)
+            if queue not in loss.queues or not (lacking is None or _identity(line) in lacking):
+                continue
+            if isinstance(line, SchedulerLine):
+                schedulers.setdefault(queue, []).append(line.id)
+            elif isinstance(line, JobLine) and (lacking or line.doubt != "removed"):
+                ran = "unknown" if line.doubt == "may_have_run" else RAN.get(line.state, "no")
+                ids.setdefault(Group(gap, queue, line.state, ran), []).append(line.id)
+    return ids, schedulers

@@ -1,0 +1,62 @@
+"""Finds the queues that a user names among those that a store has."""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from sturdis.data.restore import times
+from sturdis.errors import ArchiveError, UsageError
+from sturdis.model.bullmq import suggest
+from sturdis.model.bullmq.queues import Queue, named
+from sturdis.text import units
+
+SHOWN = 8
+"""The most queues that an error lists."""
+
+
+def look_up(
+    typed: Sequence[str], stored: Iterable[Collection[Queue]], start_ms: int
+) -> list[Queue]:
+    """Resolve queue names. A name without a prefix matches any prefix, preferring `bull`.
+
+    Args:
+        typed: The names as the user typed them.
+        stored: The store's queues in batches. Reading stops once every name is found.
+        start_ms: The time of the store's oldest restore point, for the error message.
+
+    Raises:
+        ArchiveError: `archive.moment`: a queue is not in the store.
+        UsageError: `usage`: a name is empty, or matches several prefixes.
+    """
+    known: set[Queue] = set()
+    for batch in stored:
+        known.update(Queue(queue.prefix, queue.name) for queue in batch)
+        if all(_matches(name, known) for name in typed):
+            break
+    return [*dict.fromkeys(_single_match(name, known, start_ms) for name in typed)]
+
+
+def _matches(name: str, seen: Collection[Queue]) -> list[Queue]:
+    if (exact := named(name)) in seen:
+        return [exact]
+    return sorted((queue for queue in seen if queue.name == name), key=str)
+
+
+def _single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
+    matches, shown = _matches(name, seen), units.printable(name)
+    if len(matches) > 1:
+        raise UsageError(
+            "usage",
+            f"the store has several queues named {shown}, so nothing was restored",
+            why=f"it has {units.listed([*map(str, matches)], SHOWN)}",
+            do=f"name one with its prefix: --queue {matches[0]}",
+        )
+    if not matches:
+        nearest = suggest.nearest(named(name), seen)
+        stored = units.listed(sorted(queue.short for queue in seen), SHOWN)
+        raise ArchiveError(
+            "archive.moment",
+            f"the store has no queue {shown} since its oldest point, {times.shown(start_ms)},"
+            " so nothing was restored",
+            why=f"it has {stored or 'no queues'}",
+            do=suggest.question(nearest) if nearest else "name one of those, or --all-queues",
+        )
+    return matches[0]

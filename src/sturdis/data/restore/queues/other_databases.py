@@ -1,0 +1,73 @@
+"""The lost jobs that a restore leaves out, since the address of its target names one database."""
+
+from collections.abc import Callable, Collection, Sequence
+
+from msgspec import Struct
+
+from sturdis.access.reach.reached import Reached
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.interface import Backup, Loss
+from sturdis.data.archive.losses import restore_command
+from sturdis.data.restore.queues.outcomes import SHOWN, Request
+from sturdis.errors import SturdisError
+from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.text import units
+
+
+class LeftOut(Struct, frozen=True):
+    """The part of a loss that is in other databases."""
+
+    queues: Sequence[Queue]
+    command: str
+    """The `restore` command for these queues."""
+
+    def __str__(self) -> str:
+        names = [str(Queue(queue.prefix, queue.name, queue.db or 0)) for queue in self.queues]
+        return f"the lost jobs of {units.listed(names, SHOWN)}"
+
+    def values(self) -> dict[str, object]:
+        """Return the JSON fields."""
+        return {"queues": [*map(queue_values, self.queues)], "command": self.command}
+
+
+def left_out(
+    backup: Backup,
+    request: Request,
+    server: Reached | None,
+    warn: Callable[[str], None],
+    restored: Collection[Queue],
+) -> list[LeftOut]:
+    """Return the requested queues' losses in databases other than the target's, newest first.
+
+    Queues in `restored` are skipped, since the restore moves them into the target's database.
+    """
+    if server is None or not server.address.is_of_db:
+        return []
+    whole_server = server.without_db()
+    advice = Advice.of(request.store, whole_server)
+    try:
+        # The stream knows its losses by itself; exports see the latest only on the server.
+        status = backup.status(whole_server if backup.kind == "exports" else None, advice)
+    except SturdisError as error:  # no reason to refuse the restore
+        warn(f"whether other databases have lost jobs is unknown: {error.what}")
+        return []
+    bases = {queue.base for queue in request.queues}
+    parts = []
+    # Restoring onto another server shows that it replaces the source.
+    suspected = [status.suspected] if status.suspected and restored else []
+    for loss in reversed([*status.losses, *suspected]):
+        queues = [
+            queue
+            for queue in loss.queues
+            if (queue.db or 0) != server.address.db
+            and (not bases or queue.base in bases)
+            and queue not in restored
+        ]
+        if queues:
+            parts.append(LeftOut(queues, _command(loss, queues if bases else (), advice)))
+    return parts
+
+
+def _command(loss: Loss, queues: Sequence[Queue], advice: Advice) -> str:
+    into = (advice.target, *advice.options)
+    return restore_command(advice.store, queues or loss.named_queues, into, (loss.point, "--only"))

@@ -1,0 +1,56 @@
+"""Pauses the queues whose restored jobs may have run, so that somebody can look first."""
+
+from collections.abc import Sequence
+
+from sturdis.access.bullmq import pausing, queues, releases
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.restore.queues.outcomes import Options, Outcome
+from sturdis.model.bullmq.queues import Pause
+from sturdis.queues import log
+
+PAUSE_REASON = f"{pausing.BY_RESTORE}a backup; some jobs may have run already"
+
+PAUSE_WITH_LIST = pausing.KEEPS_WAITING - 1
+"""The BullMQ major release (5) whose way of pausing is used if a queue's release is unknown.
+
+It moves waiting jobs to the `paused` list, from which BullMQ 6 can resume too. Leaving them in
+`wait`, as BullMQ 6 does, is unsafe: an earlier release could overwrite that list when it resumes.
+"""
+
+
+def plan(
+    masters: Masters, outcome: Outcome, options: Options, *, has_priorities: bool = False
+) -> None:
+    """Decide whether and how to pause a restored queue, without changing the server.
+
+    `options.pause` decides; if it is None, the queue is paused if some job may already have run.
+    `outcome.pause_as` is then set to the BullMQ major release whose way of pausing is to be used.
+
+    Raises:
+        UsageError: `usage`: its waiting jobs have priorities, and its release is not known.
+    """
+    if not (outcome.jobs["unknown"] if options.pause is None else options.pause):
+        return
+    queue = outcome.queue
+    with keyspace.selected(link := masters.link_of(queue), queue.db):
+        snapshots = queues.look(link, [queue])
+        live_major = (
+            releases.release_for_pausing(link, queue) if snapshots and snapshots[0].major else 0
+        )
+    major = options.release or live_major or outcome.major
+    if not major and has_priorities:
+        raise releases.unknown_release(queue, "each keeps the order of priorities elsewhere")
+    outcome.pause_as = major or PAUSE_WITH_LIST
+
+
+def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
+    """Pause the queues that need it, even if they are gone; errors as for `pausing.pause`."""
+    note = Pause(log.who(), PAUSE_REASON, log.now())
+    with Masters(link) as masters:
+        for outcome in outcomes:
+            if outcome.pause_as:
+                master = masters.link_of(outcome.queue)
+                with keyspace.selected(master, outcome.queue.db):
+                    pausing.pause(master, outcome.queue, outcome.pause_as, note)

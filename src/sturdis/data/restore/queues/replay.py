@@ -1,0 +1,287 @@
+"""Replays the archived stream into each queue's `History`, starting from a scratch server.
+
+A scratch server is a temporary one that has loaded the archive. A chain is a snapshot and the
+unbroken replication stream after it. An accident is a bulk deletion of jobs.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import discovery, events, export_format, queues, releases, restore_file
+from sturdis.access.bullmq.export_format import QueuePart
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live, retention
+from sturdis.data.archive.exports.records import Progress, event_order
+from sturdis.data.archive.layout import Segment
+from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
+from sturdis.data.archive.stream.parsing import Unit, Write, units
+from sturdis.data.restore.live import staging_databases
+from sturdis.data.restore.plan import AtOffset
+from sturdis.data.restore.queues.history import History
+from sturdis.data.restore.queues.outcomes import Scope
+from sturdis.errors import UsageError
+from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.queues import export_run
+
+Scratch = Callable[[AtOffset], AbstractContextManager[Link]]
+"""Runs a server with exactly the data of a position. It is only read."""
+
+_REPLACING = (b"RESTORE", b"SWAPDB")
+"""Commands whose effect on a queue cannot be read from the stream."""
+
+_OF_BULLMQ = ("clean", "drain", "obliterate")
+"""The accidents that also take the deleted jobs from their parents."""
+
+_FILE_UNIT = 1 << 48
+"""A reference to an exported line is the number of its file times this, plus its offset."""
+
+
+class Replay:
+    """The histories of some queues. A queue's `db` is None in database 0.
+
+    Args:
+        scope: The queues. Without names: all on the scratch server, and all in accidents.
+        scratch: Runs the scratch server.
+        folder: The directory for temporary files.
+        undo_removals: As for `History`.
+    """
+
+    def __init__(
+        self, scope: Scope, scratch: Scratch, folder: Path, *, undo_removals: bool
+    ) -> None:
+        self._scope, self._scratch = scope, scratch
+        self._folder, self._undo_removals = folder, undo_removals
+        self._bases = {queue.base_bytes for queue in scope.queues}
+        self._detector = Detector(self._bases)
+        self._exports = 0
+        self._unwritable: dict[int | None, set[bytes]] = {}
+        """The job ids that each export could not hold, by the export's file number."""
+        self._reading: BinaryIO | None = None
+        self.histories: dict[Queue, History] = {}
+
+    def follow(self, found: Iterable[Segment], start: int, undone: Sequence[Event]) -> None:
+        """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
+        self._add_bases(event.base for event in undone if event.base)
+        last = max((event.end for event in undone), default=0)
+        accidents = [event for event in undone if event.kind != "remove"]
+        flushes = {event.offset for event in accidents if not event.base}
+        needs_export = True
+        stream = (unit for segment in found for unit in units(segment) if unit.offset >= start)
+        for unit in stream:
+            writes = self._detector.by_queue(unit)
+            deletions = {
+                (deletion.db, deletion.base): deletion
+                for deletion in self._detector.deletions(unit)
+            }
+            if any(name in _REPLACING for _db, name, _words in unit.writes):
+                known = {queue.db or 0 for queue in self.histories}  # not a staging database
+                needs_export |= any(db in known for db, _base in writes)
+                needs_export |= any(name == b"SWAPDB" for _db, name, _words in unit.writes)
+                continue
+            # A flush may hit queues that nothing has named so far.
+            finds_more = not self._scope.queues and unit.offset in flushes
+            if finds_more or (needs_export and (writes or deletions)):
+                self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
+                needs_export = False
+            self._apply(unit, writes, deletions, accidents, keeps_content=unit.offset <= last)
+            for flush in (deletion for deletion in deletions.values() if not deletion.base):
+                for queue, history in self.histories.items():
+                    if flush.db in (None, queue.db or 0):
+                        is_undone = unit.offset in flushes
+                        history.delete(flush.kind, (), unit.time_ms, is_undone=is_undone)
+
+    def _apply(
+        self,
+        unit: Unit,
+        writes: Mapping[tuple[int, bytes], Sequence[Write]],
+        deletions: Mapping[tuple[int | None, bytes], Deletion],
+        accidents: Sequence[Event],
+        *,
+        keeps_content: bool,
+    ) -> None:
+        """Apply a command or transaction to each queue that it writes to."""
+        undone = [place for place in deletions if _is_part(deletions[place], unit, accidents)]
+        # Parents in other queues keep waiting for their children, which come back.
+        spares_parents = any(deletions[place].kind in _OF_BULLMQ for place in undone)
+        for place, queue_writes in writes.items():
+            if history := self._history(*place):
+                history.keeps_content = keeps_content
+                if deletion := deletions.get(place):
+                    is_undone = place in undone
+                    history.delete(deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone)
+                elif not spares_parents:
+                    history.write(queue_writes)
+
+    def cross(
+        self, end: AtOffset, start: AtOffset | Link, time_ms: int, hit: Collection[Queue] = ()
+    ) -> bool:
+        """Compare the end of a chain with what follows, and return whether anything was lost.
+
+        `start` is the start of the next chain, or the live server if there is no later chain. `hit`
+        are queues known to have lost jobs in the gap, as in a drain, which has no event. Only one
+        scratch server runs at a time, since each takes as much memory as the live one.
+        """
+        with self._scratch(end) as link:
+            before = {}
+            for queue in self._queues(link, finds_more=not self._scope.queues):
+                with keyspace.selected(link, queue.db):
+                    before[queue] = live.progress(link, queue)
+        if not before:
+            return False
+        with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
+            went_back = {
+                queue: _went_back(link, queue, progress) for queue, progress in before.items()
+            }
+            went_back |= {queue: True for queue in before if queue in hit}
+            doubtful = [queue for queue in before if went_back[queue] is not False]
+            done = {queue: _done_since(link, queue, before[queue]) for queue in doubtful}
+            existing = set(self._queues(link, finds_more=False))
+            after = {queue: self._export(link, queue) for queue in doubtful if queue in existing}
+        if not doubtful:
+            return False
+        has_lost = False
+        with self._scratch(end) as link:
+            for queue in doubtful:
+                history = self._load(link, queue)
+                lines = partial(self._lines, after.get(queue))
+                is_older = bool(went_back[queue])
+                has_lost |= history.resume(lines, time_ms, done[queue], went_back=is_older)
+                unwritable = self._unwritable.get(after.get(queue), set())
+                has_lost |= history.keep_unwritable(unwritable, is_loss=is_older)
+        return has_lost
+
+    def load(self, reference: int) -> QueuePart:
+        """Return an exported line."""
+        number, offset = divmod(reference, _FILE_UNIT)
+        if self._reading is None or self._reading.name != str(self._path(number)):
+            self.close()  # one at a time: there may be thousands of queues
+            self._reading = self._path(number).open("rb")
+        self._reading.seek(offset)
+        line = export_format.decode(self._reading.readline(), self._reading.name)
+        assert isinstance(line, QueuePart)  # noqa: S101  `restore_file.lines` has yielded it
+        return line
+
+    def close(self) -> None:
+        """Close the file that `load` has opened."""
+        if self._reading:
+            self._reading.close()
+
+    def _add_bases(self, bases: Iterable[bytes]) -> None:
+        self._bases.update(bases)
+        self._detector = Detector(self._bases)
+
+    def _history(self, db: int, base: bytes) -> History | None:
+        queue = at_base(base, db or None, any_bytes=True)
+        if queue is None or base not in self._bases or not self._scope.covers(db, queue.base_bytes):
+            return None
+        if queue not in self.histories:
+            self.histories[queue] = History(undo_removals=self._undo_removals)
+        return self.histories[queue]
+
+    def _queues(self, link: Link, *, finds_more: bool) -> list[Queue]:
+        """Return the followed queues that a server has."""
+        if finds_more:
+            self._add_bases(queue.base_bytes for queue in every_queue(link))
+        existing: list[Queue] = []
+        for db in _databases(link):
+            names = filter(
+                None, (at_base(base, db or None, any_bytes=True) for base in sorted(self._bases))
+            )
+            with keyspace.selected(link, db):
+                in_scope = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
+                existing += (snapshot.queue for snapshot in queues.look(link, in_scope))
+        return existing
+
+    def _begin(self, position: AtOffset, *, finds_more: bool) -> None:
+        """Start every history anew from the data at a position."""
+        with self._scratch(position) as link:
+            existing = self._queues(link, finds_more=finds_more)
+            for queue in self.histories.keys() - existing:
+                self.histories[queue].begin(())
+                self.histories[queue].keep_unwritable((), is_loss=False)
+            for queue in existing:
+                self._load(link, queue)
+
+    def _load(self, link: Link, queue: Queue) -> History:
+        history = self.histories.setdefault(queue, History(undo_removals=self._undo_removals))
+        number = self._export(link, queue)
+        history.begin(self._lines(number))
+        history.keep_unwritable(self._unwritable[number], is_loss=False)
+        # If the restore needs the BullMQ version and it is unknown, the restore reports that.
+        with keyspace.selected(link, queue.db), suppress(UsageError):
+            history.major = releases.release_of(link, queue) or history.major
+        return history
+
+    def _export(self, link: Link, queue: Queue) -> int:
+        """Export a queue, and return the number of the file."""
+        self._exports += 1
+        path = self._path(self._exports)
+        exported = export_run.export(link, path, [replace(queue, db=queue.db or 0)])
+        self._unwritable[self._exports] = set().union(*exported.tally.unwritable.values())
+        return self._exports
+
+    def _lines(self, number: int | None) -> Iterator[tuple[int, QueuePart]]:
+        if number is not None:
+            for offset, line in restore_file.lines(self._path(number)):
+                yield number * _FILE_UNIT + offset, line
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"{number}.jsonl"
+
+
+def every_queue(link: Link) -> list[Queue]:
+    """Return the queues of a scratch server."""
+    with Masters(link, one_node=True) as masters:
+        snapshots, _coverage = discovery.find(masters)
+    return [snapshot.queue for snapshot in snapshots]
+
+
+def _databases(link: Link) -> list[int]:
+    """Return the databases with keys, without those that `restore --replace` has staged."""
+    staging = staging_databases(link)
+    with_keys = (link.db if db is None else db for db in keyspace.databases(link))
+    return [db for db in with_keys if db not in staging]
+
+
+def _is_part(deletion: Deletion, unit: Unit, accidents: Sequence[Event]) -> bool:
+    """Return whether a deletion is part of one of the accidents. A removal always counts."""
+    return deletion.kind == "remove" or any(
+        (accident.db, accident.base) == (deletion.db, deletion.base)
+        and accident.offset <= unit.offset <= accident.end
+        for accident in accidents
+    )
+
+
+def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
+    """Return whether a queue was rolled back or deleted since `before`; None if unknown.
+
+    If the stream still has the last event of `before`, the queue continued from there, and its
+    missing jobs were finished or removed in the meantime.
+    """
+    last = before.last_event
+    with keyspace.selected(link, queue.db or 0):
+        if events.holds(link, queue, last):
+            return False
+        now = live.progress(link, queue)
+    is_emptied = now.last_event and not now.first_event  # as by trimEvents(0)
+    is_passed_over = last and not is_emptied and event_order(now.first_event) <= event_order(last)
+    return True if is_passed_over or retention.was_deleted(before, now) else None
+
+
+def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:
+    """Return the ids of the jobs that finished or were removed since `before`."""
+    last = before.last_event
+    with keyspace.selected(link, queue.db or 0):
+        now = live.progress(link, queue)
+        # Without all events since, a new job under a reused id would pass for the lost one.
+        if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
+            return ()
+        return ended(events.read(link, queue, last, now.last_event))

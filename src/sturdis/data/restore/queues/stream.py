@@ -1,0 +1,305 @@
+"""Finds the jobs that accidents and restarts took in the replication archive, and exports them.
+
+It needs the archive and a scratch server, but not the live one: docs/restore.md.
+
+An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
+after it, stored in segments. A gap lies between two chains.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.access.bullmq.export_format import JobLine, QueuePart, Source, to_text
+from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
+from sturdis.access.bullmq.rules import Policy
+from sturdis.access.local import clock
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout, losses, segments
+from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss.accident_index import Index, scan
+from sturdis.data.archive.stream.loss.deletions import Detector, Event, grouped
+from sturdis.data.restore import plan, points, run
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import AtOffset, AtTime
+from sturdis.data.restore.queues.accidents import Restart, is_one_accident
+from sturdis.data.restore.queues.lost_jobs import LostJobs
+from sturdis.data.restore.queues.outcomes import Found, OtherAccident, Scope
+from sturdis.data.restore.queues.replay import Replay, Scratch, every_queue
+from sturdis.model.bullmq.queues import Queue, at_base
+
+_QUEUE_KEY = re.compile(rb":(?:id|meta|wait)\r\n")
+
+
+@dataclass(frozen=True)
+class UndoRequest:
+    """The queues to recover, and the point after which deletions are undone."""
+
+    store: str
+    since: AtTime | AtOffset
+    queues: Sequence[Queue]
+    """Empty selects all queues. A `db` of None matches the name in every database."""
+    policy: Policy = field(default_factory=Policy)
+    server: str | None = None
+    """The scratch server's program; None picks an installed one that reads the snapshot."""
+    only: bool = False
+    """Whether only the first accident after the point is undone."""
+    db: int | None = None
+    """Limits the recovery to one database; None means all."""
+
+
+class _Span(Struct, frozen=True):
+    """The segments of a chain that end after both `offset` and `time_ms`."""
+
+    chain: Chain
+    offset: int = 0
+    time_ms: int = 0
+
+    def read(self, store: Store, tell: Tell, doing: str) -> Iterator[Segment]:
+        """Yield its segments, each checked against the one before."""
+        stored = self.chain.segments
+        passed = sum(
+            entry.place.offset <= self.offset or entry.place.time_ms <= self.time_ms
+            for entry in stored
+        )
+        objects = stored[max(0, passed - 1) :]
+        unchecked = segments.read_segments(store, self.chain, objects)
+        previous = None
+        for segment in points.with_progress(
+            unchecked, sum(entry.count for entry in objects), tell, doing
+        ):
+            if previous:
+                link = layout.Link(previous.head.end, previous.sha256)
+                layout.require_successor(
+                    self.chain.name, segment.head, previous.head.number + 1, link
+                )
+            if segment.head.end > self.offset and segment.head.time_ms > self.time_ms:
+                yield segment
+            previous = segment
+
+
+class Search:
+    """Follows the queues from a point to the end of the archive.
+
+    Every method raises `SturdisError` as `run.restore` does.
+
+    Args:
+        request: The queues and the point.
+        folder: Takes temporary files.
+        tell: Called with the progress.
+        scratch: Runs the scratch server; None runs it on this machine.
+    """
+
+    def __init__(
+        self, request: UndoRequest, folder: Path, tell: Tell, scratch: Scratch | None = None
+    ) -> None:
+        self._request, self._tell, self._store = request, tell, open_store(request.store)
+        self._chains = segments.chains(self._store)
+        self._spans = _spans(self._store, self._chains, request.since)
+        scratch = scratch or local_scratch(request.store, request.server, tell)
+        self._scope = Scope(request.queues, request.db)
+        self.replay = Replay(self._scope, scratch, folder, undo_removals=request.policy.removed)
+        self.gaps = points.gaps_between(self._store, [span.chain for span in self._spans])
+        self._undone: list[Event] = []
+        self._not_undone: list[Event] = []
+
+    def follow(
+        self, live: Link | None = None, *, positions: Collection[str] | None = None
+    ) -> list[LostJobs]:
+        """Return the losses of each queue.
+
+        Args:
+            live: The server, if the archive has not followed it until now.
+            positions: Of the accidents in the stream, undo only those that begin here.
+        """
+        for before, span in zip([None, *self._spans], self._spans, strict=False):
+            if before:
+                self._cross(before.chain, _start_of(self._store, span.chain))
+            if positions is None:
+                events = self._choose(self._events(span))
+            else:
+                candidates = self._events(span) if positions else ()
+                events = self._choose(event for event in candidates if event.position in positions)
+            if any(history.has_lost for history in self.replay.histories.values()):
+                followed = span  # from its start: lost jobs may have come back
+            elif events:
+                followed = _Span(span.chain, min(event.offset for event in events))
+            else:
+                continue
+            read = followed.read(self._store, self._tell, "following the jobs")
+            self.replay.follow(read, followed.offset, events)
+        if live and self._cross(self._spans[-1].chain, live):
+            self.gaps.append(plan.Gap(self._undone[-1].time_ms, clock.now_ms(), None))
+        return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
+
+    def write(self, lost: Sequence[LostJobs], path: Path, advice: str = OTHER_TMPDIR) -> None:
+        """Write the jobs to restore to a new file. On failure, `advice` says what to do."""
+        earlier = (
+            Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
+            for queue, history in self.replay.histories.items()
+            for loss in history.losses
+            if loss.new_id and loss.fate == "back"
+        )
+        renames, name = (
+            Renames({conflict.key: conflict for conflict in earlier}),
+            _file_name(self._undone),
+        )
+        with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
+            for jobs in (jobs for jobs in lost if not jobs.is_empty):
+                file.write(_relinked(line, renames) for line in jobs.lines(self.replay.load, name))
+            file.finish()
+
+    def found(self, lost: Sequence[LostJobs]) -> Found:
+        """Summarize the search and its losses."""
+        since = self._request.since
+        return Found(
+            outcomes=[
+                jobs.outcome
+                for jobs in lost
+                if not jobs.is_empty
+                or jobs.outcome.jobs
+                or jobs.outcome.removed_schedulers
+                or jobs.outcome.unwritable
+            ],
+            others=[*map(OtherAccident.of, self._not_undone)],
+            since_ms=since.time_ms if isinstance(since, AtTime) else None,
+            start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
+            end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
+            events=self._undone,
+            gaps=self.gaps,
+        )
+
+    def _cross(self, before: Chain, start: AtOffset | Link) -> bool:
+        """Return whether the server lost anything in the gap after a chain."""
+        if self._request.only and self._first():
+            return False
+        restart = Restart.after(self._store, before)
+        end = AtOffset(restart.offset, restart.history)
+        if not self.replay.cross(end, start, restart.time_ms, self._hit_in_gaps[before.name]):
+            return False
+        self._undone.append(restart)
+        return True
+
+    @cached_property
+    def _hit_in_gaps(self) -> dict[str, set[Queue]]:
+        """The queues that certainly lost jobs in the restart after each chain, by chain name."""
+        hit: dict[str, set[Queue]] = defaultdict(set)
+        for loss in shrinkage.reviewed(self._store).losses if self._spans[1:] else ():
+            if loss.cause == "restart" and not loss.unknown:
+                hit[loss.chain].update(lost.queue for lost in loss.queues)
+        return hit
+
+    def _events(self, span: _Span) -> Iterator[Event]:
+        read = span.read(self._store, self._tell, "searching the archive")
+        bases = [queue.base_bytes for queue in self._request.queues]
+        traces = (trace for trace in scan(read, Detector(bases)) if trace.offset >= span.offset)
+        events = grouped(Index(self._store).counted(span.chain, traces, ("del",)))
+        return (event for event in events if self._scope.covers(event.db, event.base))
+
+    def _choose(self, events: Iterator[Event]) -> list[Event]:
+        """Return the events that are undone."""
+        start = len(self._undone)
+        for event in events:
+            first = self._first() if self._request.only and event.kind != "remove" else None
+            is_undone = first is None or is_one_accident(first, event)
+            (self._undone if is_undone else self._not_undone).append(event)
+        return self._undone[start:]
+
+    def _first(self) -> Event | None:
+        return next((event for event in self._undone if event.kind != "remove"), None)
+
+
+def find(request: UndoRequest, path: Path, tell: Tell, live: Link | None = None) -> Found:
+    """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
+    with temporary_folder("undo") as folder:
+        search = Search(request, folder, tell)
+        lost = search.follow(live)
+        search.write(lost, path)
+    return search.found(lost)
+
+
+def stored_queues(
+    address: str, expected: Sequence[Queue], server: str | None, tell: Tell
+) -> Iterator[set[Queue]]:
+    """Yield the queues that an archive has had: those of its stream, and of each chain's start.
+
+    The stream comes first, since it needs no scratch server; it suffices if it has all `expected`.
+    """
+    store, scratch = open_store(address), local_scratch(address, server, tell)
+    restorable, _unopened = encryption.searchable(store, segments.chains(store))
+    if not restorable:
+        raise plan.no_snapshot()
+    bases: set[bytes] = set()
+
+    def written() -> set[Queue]:
+        return {*filter(None, map(at_base, bases))}
+
+    for chain in reversed(restorable):
+        read, total = (
+            segments.read_intact(store, chain),
+            sum(entry.count for entry in chain.segments),
+        )
+        for segment in points.with_progress(read, total, tell, "looking for the queue"):
+            ends = (match.start() for match in _QUEUE_KEY.finditer(segment.body))
+            bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
+            if all(queue.base_bytes in bases for queue in expected):
+                yield written()
+    for chain in reversed(restorable):
+        with scratch(_start_of(store, chain)) as link:
+            at_start = {*every_queue(link)}
+        yield written() | at_start
+
+
+def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
+    """Return a function that runs a scratch server on this machine."""
+
+    @contextmanager
+    def scratch(position: AtOffset) -> Iterator[Link]:
+        restoring = run.Restoring(run.RestoreRequest(store, position, server), tell)
+        with run.as_it_was(restoring) as (_fetched, started):
+            yield started.link
+
+    return scratch
+
+
+def _start_of(store: Store, chain: Chain) -> AtOffset:
+    first = chain.snapshots[0]
+    return AtOffset(first.offset, segments.read_record(store, chain, first).history)
+
+
+def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> list[_Span]:
+    restorable = [chain for chain in chains if chain.snapshots]
+    if isinstance(since, AtOffset):
+        first = _Span(points.choose(store, chains, since).chain, offset=since.offset)
+    elif restorable:
+        begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= since.time_ms]
+        first = _Span(begun[-1] if begun else restorable[0], time_ms=since.time_ms)
+    else:
+        raise plan.no_snapshot()
+    return [first, *(_Span(chain) for chain in restorable if chain.name > first.chain.name)]
+
+
+def _file_name(events: Sequence[Event]) -> str:
+    """Return a file id that is stable for an accident, so that restore marks match on reruns."""
+    last = ([event for event in events if event.kind != "remove"] or events)[-1:]
+    return losses.file_of(last[0].history, last[0].end) if last else losses.file_of("", 0)
+
+
+def _relinked(line: QueuePart, renames: Renames) -> QueuePart:
+    """Update a job's references to parents and children that an earlier restore gave new ids."""
+    if isinstance(line, JobLine) and renames.conflicts:
+        return replace(renames.apply(line), id=line.id, place=line.place)
+    return line

@@ -1,0 +1,365 @@
+"""`restore --replace`: replace all data of a running, archived server at once.
+
+Its own archive keeps what is replaced, so a second restore undoes the first.
+
+The new keys are first copied ("staged") into unused ("spare") databases, and then activated with
+SWAPDB. The key `swap.MARK` marks a database as a staging one.
+"""
+
+import dataclasses
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.local import clock, signals
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout, segments, status
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import damage
+from sturdis.data.migrate import functions
+from sturdis.data.migrate.copying import Dialect
+from sturdis.data.restore import live, run, swap
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import UpTo, no_moment
+from sturdis.data.restore.run import Restored, RestoreRequest
+from sturdis.data.restore.swap import Contents, Swap
+from sturdis.data.restore.transfer import BATCH_BYTES, KeyLog, Transfer, require
+from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Command, ErrorReply, Reply, text
+from sturdis.model.target import TargetRequest
+
+ARCHIVED_SECONDS = 60.0
+"""Longest wait for the archiver to store what the server has written."""
+
+PACE_SECONDS = 1.0
+"""How far staging may run ahead of the archiver: the server drops one that falls far behind."""
+
+TRANSFER_BYTES = 4 * BATCH_BYTES
+"""Memory that a batch of keys takes in the server's buffers."""
+
+POLL_SECONDS = 0.1
+REPLY_SECONDS = 60.0
+
+_REPLACEMENT = "the replacement of its data"
+
+
+class Replacement(Struct, frozen=True):
+    """The plan or the result of replacing a server's data."""
+
+    restored: Restored
+    replaced_keys: int
+    """How many keys the server had when the plan was made."""
+    empties_first: bool
+    """Whether it must be emptied first, because old and new data do not fit into memory."""
+    undo: str | None = None
+    """The `--to` position that undoes it; None if nothing was replaced or archived."""
+
+
+def replace_data(
+    request: RestoreRequest,
+    target: TargetRequest,
+    agree: Callable[[Replacement], bool],
+    tell: Tell = lambda _step: None,
+    on_undo: Callable[[str], None] = lambda _position: None,
+) -> Replacement:
+    """Replace all keys and functions of a running server; its clients stay connected.
+
+    Args:
+        request: The restore point. Unless the server is empty, the store must be its own archive.
+        target: The server, or one of its sentinels.
+        agree: Called with the plan before anything is written; False returns the plan.
+        tell: Called with the progress.
+        on_undo: Called with `Replacement.undo` at once if the server is emptied first.
+
+    Raises:
+        ArchiveError: `archive.behind`: its present data is not in the archive.
+        TargetError: `target.refused`; it cannot be reached.
+        SturdisError: As for `restore`.
+    """
+    reached = at_address(target, redis_url=True)
+    reached.require_one_server("restore", "restore a single queue: --queue QUEUE")
+    reached.require_master("restore")
+    store, address = open_store(request.store), reached.address
+    with _connected(address, store) as server:
+        live.require_no_eviction(server.link, address)
+        server.require_archived()
+        release = live.release_at(server.link)
+        if request.pause is None and server.keys():  # workers go on while the archive is loaded
+            request = dataclasses.replace(request, pause=True)
+    with run.temporary_restore(request, tell, release) as (loaded, scratch), run.about_target():
+        restored = replace(loaded, place=str(address), described=reached.described)
+        dialect = live.dialect_for(scratch.link, release, address)
+        with _connected(address, store) as server:
+            planned, keys = server.plan(_contents(scratch.link)), sum(server.keys().values())
+            server.require_allowed(swap.commands(planned, ()))  # before a full server is emptied
+        replacement = Replacement(restored, keys, planned.empties_first)
+        if not agree(replacement):
+            return replacement
+        with _connected(address, store) as server:
+            undo = server.empty(on_undo) if planned.empties_first else None
+            with server.staging(planned):
+                server.stage(planned, scratch.link, dialect, tell, loaded.keys)
+                before = server.swap_in(planned, scratch.link)
+        return replace(replacement, undo=undo or before)
+
+
+@contextmanager
+def _connected(address: Address, store: Store) -> Iterator["_LiveServer"]:
+    with Link(address, reply_seconds=REPLY_SECONDS) as link:
+        yield _LiveServer(link, store)
+
+
+class _LiveServer:
+    """The server whose data is replaced, and its archive."""
+
+    def __init__(self, link: Link, store: Store) -> None:
+        self.link, self._store = link, store
+        self._address = link.address
+        self._token = secrets.token_hex(8).encode()
+        """Distinguishes our staging databases from those of a concurrent restore."""
+
+    def keys(self) -> dict[int, int]:
+        """Return the count of keys by database, without those that are being staged."""
+        staged = live.staging_databases(self.link)
+        return {db: count for db, count in _contents(self.link).keys.items() if db not in staged}
+
+    def plan(self, restored: Contents) -> Swap:
+        """Return how `restored` would replace its data."""
+        setting = self.link.call("CONFIG", "GET", "databases")
+        require(setting, "CONFIG GET databases", self._address)
+        maxmemory = replies.number(_info(self.link, "memory"), "maxmemory")
+        current = replace(_contents(self.link), keys=self.keys())
+        databases = int(replies.texts(setting)[-1])
+        return swap.plan(current, restored, databases, maxmemory, str(self._address))
+
+    def require_archived(self) -> bool:
+        """Wait until the server's data is archived. Return False if it is not, but is empty.
+
+        Raises:
+            ArchiveError: `archive.behind`.
+        """
+        info = _info(self.link, "replication")
+        offset = replies.number(info, "master_repl_offset")
+        histories = info.get("master_replid", ""), info.get("master_replid2", "")
+        try:
+            self._await_archiver(offset)
+            if status.count_archivers(self.link) > 1:  # the first to answer may be another store's
+                coverage = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
+                if coverage.lacking:
+                    raise no_moment(coverage.lacking, "wait for its archiver")
+            now = run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
+            if known_damage := damage.recorded(self._store, now.chain):
+                raise no_moment(str(known_damage), damage.RECORDED)
+        except ArchiveError as error:
+            if error.code not in ("archive.behind", "archive.moment"):
+                raise
+            if self.keys() or live.count_libraries(self.link):
+                raise self._not_archived(error.why) from error
+            return False
+        return True
+
+    def empty(self, on_undo: Callable[[str], None]) -> str:
+        """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
+        self.require_archived()
+        with signals.deferred():
+            # No MULTI, which a full server refuses; ASYNC, or sentinels would take it for dead.
+            info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
+            require(flushed, "FLUSHALL", self._address)
+            on_undo(_position(info))
+        while replies.number(_info(self.link, "memory"), "lazyfree_pending_objects"):
+            clock.sleep(POLL_SECONDS)
+        return _position(info)
+
+    @contextmanager
+    def staging(self, planned: Swap) -> Iterator[None]:
+        """Mark the spare databases for the block. At its end, flush any not swapped in."""
+        spares = planned.spares.values()
+        if set(spares) & set(self.keys()):
+            raise _spare_taken(self._address)
+        try:
+            self._run(swap.flushes(live.staging_databases(self.link)))
+            self._run(self._marks({spare: spare for spare in spares}))
+            yield
+        finally:  # after the swap no mark is left
+            with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
+                link.call_all(swap.flushes(self._marked_by_us(link, spares)))
+                link.call_all(swap.unmarks(self._marked_by_us(link, planned.spares)))
+
+    def stage(
+        self, planned: Swap, source: Link, dialect: Dialect | None, tell: Tell, total: int
+    ) -> None:
+        """Copy all keys into the spare databases."""
+        pace = self._pacing()
+        with KeyLog() as log:
+            transfer = Transfer(source, self.link, self._address, log, dialect)
+            for db, spare in planned.spares.items():
+                transfer.select(db, spare)
+                for keys in transfer.batches():
+                    transfer.copy(keys)
+                    tell(CopyProgress("copying keys", log.count, total))
+                    next(pace)
+
+    def swap_in(self, planned: Swap, source: Link) -> str | None:
+        """Swap in the staged keys. Return the position before the swap; None if not archived."""
+        is_archived = self.require_archived()
+        libraries = _library_changes(_libraries(self.link), _libraries(source))
+        follow_up = [*swap.cleanup(planned, self.keys()), *libraries]
+        self.require_allowed(follow_up)
+        with signals.deferred():
+            # after the swap, these mark the old keys as spare
+            self._run(self._marks(planned.spares))
+            position = self._exchange(planned)
+            try:
+                self._run(follow_up)
+            except TargetError as error:
+                error.why += f"; its keys are replaced already, and were the old ones at {position}"
+                raise
+        return position if is_archived else None
+
+    def _exchange(self, planned: Swap) -> str:
+        """Exchange the databases, and return the position just before that.
+
+        One small packet takes the place of a transaction: a server runs all that it has read from
+        a client before it turns to the next.
+        """
+        spares, exchanges = list(planned.spares.values()), swap.exchanges(planned)
+        if len(self._marked_by_us(self.link, spares)) != len(spares):
+            raise _spare_taken(self._address)
+        reads = _mark_reads(spares)
+        answers = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
+        marks, (info, *results) = answers[1 : len(reads) : 2], answers[len(reads) :]
+        done = [
+            command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
+        ]
+        if done == exchanges and all(map(self._is_our_mark, marks)):
+            return _position(info)
+        self._run(done)  # swap back
+        for result in results:
+            require(result, _REPLACEMENT, self._address)
+        raise _spare_taken(self._address)
+
+    def _marks(self, spares: Mapping[int, int]) -> list[Command]:
+        """Return the commands that set `swap.MARK` in each database, naming `spares[db]`."""
+        commands: list[Command] = []
+        for db, spare in spares.items():
+            commands += [("SELECT", db), ("SET", swap.MARK, swap.mark(spare, self._token))]
+        return commands
+
+    def _marked_by_us(self, link: Link, databases: Collection[int]) -> list[int]:
+        """Return the databases that carry this restore's mark."""
+        marks = link.call_all(_mark_reads(databases))[1::2]
+        return [db for db, mark in zip(databases, marks, strict=True) if self._is_our_mark(mark)]
+
+    def _is_our_mark(self, mark: Reply) -> bool:
+        return isinstance(mark, bytes) and mark.endswith(self._token)
+
+    def require_allowed(self, commands: list[Command]) -> None:
+        """Raise `target.refused` if the server would refuse a command; none is run.
+
+        After a SELECT that it refuses, a FLUSHDB would hit another database.
+        """
+        with signals.deferred():
+            self._run([("MULTI",)])
+            self._run([*commands, ("DISCARD",)])
+
+    def _run(self, commands: list[Command]) -> None:
+        with signals.deferred():
+            answers = self.link.call_all(commands)
+        for reply in answers:
+            require(reply, _REPLACEMENT, self._address)
+
+    def _pacing(self) -> Iterator[None]:
+        """Throttle staging: each `next` waits until the archiver has the writes of a second ago."""
+        offset, due = 0, 0.0
+        while True:
+            if time.monotonic() >= due:
+                if status.await_stored(self.link, 0, 0) is not None:  # it has an archiver
+                    self._await_archiver(offset)
+                offset = replies.number(_info(self.link, "replication"), "master_repl_offset")
+                due = time.monotonic() + PACE_SECONDS
+            yield
+
+    def _await_archiver(self, offset: int) -> None:
+        stored = status.await_stored(self.link, offset, ARCHIVED_SECONDS)
+        if stored is None:
+            raise self._not_archived("no archiver follows the server")
+        if stored < offset:
+            late = f"{offset - stored} bytes were not stored within {ARCHIVED_SECONDS:.0f} s"
+            raise self._not_archived(late)
+
+    def _not_archived(self, why: str) -> ArchiveError:
+        check = PLAIN.sturdis("archive status", str(self._address), str(self._store))
+        return ArchiveError(
+            "archive.behind",
+            f"the data of {self._address} is not in {self._store}, so it is not replaced",
+            why=f"{why}; the restore could not be undone",
+            do=f"{check}    says what the archiver lacks",
+        )
+
+
+def _mark_reads(databases: Collection[int]) -> list[Command]:
+    return [command for db in databases for command in (("SELECT", db), ("GET", swap.MARK))]
+
+
+def _position(replication: Reply) -> str:
+    info = replies.parse(text(replication))
+    return layout.position(info["master_replid"], replies.number(info, "master_repl_offset"))
+
+
+def _info(link: Link, section: str) -> Mapping[str, str]:
+    fields = client.info(link, section)
+    if isinstance(fields, Unseen):
+        require(ErrorReply(fields.reason), "INFO", link.address)
+        return {}
+    return fields
+
+
+def _contents(link: Link) -> Contents:
+    keys = {
+        int(name.removeprefix("db")): replies.number(replies.parts(value), "keys")
+        for name, value in _info(link, "keyspace").items()
+        if name.startswith("db")
+    }
+    fields = {**_info(link, "memory"), **_info(link, "replication")}
+    used, startup, clients, replication, backlog = (
+        replies.number(fields, name)
+        for name in (
+            "used_memory", "used_memory_startup", "mem_clients_normal",
+            "mem_total_replication_buffers", "repl_backlog_size",
+        )
+    )  # fmt: skip
+    data = max(0, used - startup - clients - replication)
+    return Contents(keys, data, startup + clients + backlog + TRANSFER_BYTES)
+
+
+def _libraries(link: Link) -> Mapping[bytes, bytes]:
+    libraries = functions.libraries(link)
+    return {} if isinstance(libraries, Unseen) else libraries
+
+
+def _library_changes(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> list[Command]:
+    """Return the commands that turn one set of function libraries into another."""
+    stale = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
+    fresh = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
+    return [*stale, *fresh]
+
+
+def _spare_taken(address: Address) -> TargetError:
+    return TargetError(
+        "target.in_use",
+        f"the data of {address} was not replaced",
+        why="another client has changed a spare database in which the keys are staged",
+        do="run the same command again, when no other restore is running",
+    )

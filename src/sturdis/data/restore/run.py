@@ -1,0 +1,549 @@
+"""`restore`: select a restore point, download and verify it, load it, and put it in place."""
+
+import os
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import queues
+from sturdis.access.local import archives, binaries, signals
+from sturdis.access.local.aof_guard import chunks
+from sturdis.access.local.archives import KnownArchive
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.reach.reached import Reached
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.scratch import NO_DEFAULT_USER, EndedError
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import limits
+from sturdis.data.archive.stream.damage import recording_damage
+from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.copy.folder import CopyFolder, installed_server
+from sturdis.data.repair.jobs import Resolution
+from sturdis.data.repair.scratch_server import ScratchFolder, ScratchServer
+from sturdis.data.restore import fetching, plan
+from sturdis.data.restore.fetching import (
+    BASE,
+    GATE,
+    INCREMENT,
+    LOADED,
+    MANIFEST,
+    Fetched,
+    Fetching,
+    Tell,
+)
+from sturdis.data.restore.jobs import FORGET_MOVE, readied
+from sturdis.data.restore.live import (
+    Copying,
+    count_libraries,
+    dialect_for,
+    leftovers,
+    release_at,
+    require_unused,
+    staging_databases,
+)
+from sturdis.data.restore.plan import AtOffset, Gap, Wanted
+from sturdis.data.restore.points import DeletedJobs
+from sturdis.data.restore.points import choose as choose  # noqa: PLC0414  released here
+from sturdis.errors import DataError, TargetError
+from sturdis.model import servers
+from sturdis.model.aof import guard
+from sturdis.model.aof.copying import AofLocation
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.rdb import checksum
+from sturdis.model.rdb.records import CHECKSUM_BYTES
+from sturdis.model.servers import Release, Server
+from sturdis.model.target import TargetRequest
+from sturdis.text.invocation import sturdis
+
+
+class Restored(Struct, frozen=True):
+    """The result of a restore."""
+
+    place: str
+    """The directory or the server's address; empty in a dry run."""
+    time_ms: int
+    """The time of the last restored write."""
+    position: str
+    """Its replication ID and offset, as `--to` takes them."""
+    is_latest: bool
+    """Whether the archive has nothing later."""
+    unfinished_ms: int | None
+    """When a later, incomplete snapshot began; None if there is none.
+
+    Such a snapshot means that the archive lacks newer writes.
+    """
+    paused: bool
+    """Whether its queues were paused."""
+    jobs: Mapping[str, Mapping[str, int]]
+    """Job counts by queue and state."""
+    keys: int
+    libraries: int
+    """The number of function libraries."""
+    gaps: tuple[Gap, ...] = ()
+    """Gaps in the archive that may hide a later accident than the one that was found."""
+    server: str | None = None
+    """The server that `up` would choose for the directory; None if `--server` is needed."""
+    described: str = ""
+    """The target server and where its address came from; empty without a target server."""
+    idempotent_streams: tuple[str, ...] = ()
+    """Streams that are restored without the records and settings of XADD IDMP."""
+
+
+@dataclass(frozen=True)
+class RestoreRequest:
+    """The archive, the restore point, and how to load it."""
+
+    store: str
+    """The address of the archive's store."""
+    wanted: Wanted
+    server: str | None = None
+    """The scratch server's program; None picks an installed one, or the embedded one."""
+    pause: bool | None = None
+    """Whether to pause the queues; None pauses them if later writes are known to exist."""
+
+
+def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: None) -> Restored:
+    """Restore an archive into a new folder.
+
+    Every hash is checked, and a server loads the files before the folder gets them.
+
+    Args:
+        request: The restore point.
+        folder: The destination, which is empty or does not exist.
+        tell: Called with the progress.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: `archive.moment`: it is not in the archive; `archive.damaged`; …
+        DataError: The folder is not empty, or cannot be written; `data.not_proven`;
+            `data.newer_server`: no server here can hold all of it.
+        ServerError: There is no server.
+    """
+    restoring = Restoring(request, tell)
+    archives.recall(folder)  # refuses a newer record before anything is written
+    files = CopyFolder(folder, f"{sturdis()} restore … --into DIR")
+    with signals.unwinding(), recording_damage(restoring.store), files.unfinished():
+        loading = restoring.load(files, *UNCHECKED, for_any_user=True, is_kept=True)
+        with loading as (fetched, scratch, program):
+            restored = restoring.prepare(fetched, scratch)
+        with files.writing():
+            _sync(files.parts / os.fsdecode(INCREMENT))  # the server appended to it
+        origin = AofLocation(request.store, str(files.parts), guard.MANIFEST, program)
+        copied = files.finish(origin, MANIFEST, 0)
+    last = KnownArchive(str(restoring.store), restoring.last_chain, is_source=True)
+    archives.remember(Path(copied.folder), last)  # a server on it may continue that archive
+    return replace(restored, place=copied.folder, server=installed_server(Path(copied.folder)))
+
+
+def look(request: RestoreRequest, tell: Tell = lambda _step: None) -> Restored:
+    """Return the contents of a restore point, from a temporary restore.
+
+    Raises:
+        SturdisError: As for `restore`.
+    """
+    with temporary_restore(request, tell) as (restored, _scratch):
+        return restored
+
+
+def restore_into(
+    request: RestoreRequest,
+    target: TargetRequest,
+    agree: Callable[[Restored], None],
+    tell: Tell = lambda _step: None,
+) -> Restored:
+    """Restore an archive into a running server that is empty and has no clients.
+
+    Args:
+        request: The restore point.
+        target: The server.
+        agree: Called with the plan before anything is written; raises to cancel.
+        tell: Called with the progress.
+
+    Raises:
+        TargetError: `target.in_use`, `target.refused`; it cannot be reached.
+        SturdisError: As for `restore`.
+    """
+    with staged(request, destination(target), tell) as (restored, write):
+        agree(restored)
+        write()
+        return restored
+
+
+class Destination(Struct, frozen=True):
+    """A server that can take all data."""
+
+    server: Reached
+    release: Release | None
+
+
+def destination(target: TargetRequest) -> Destination:
+    """Check that a server is empty and has no clients; errors as for `restore_into`."""
+    reached = at_address(target, redis_url=True)
+    reached.require_one_server("restore", "restore into a single server, or a folder: --into DIR")
+    reached.require_master("restore")
+    with Link(reached.address) as link:
+        require_unused(link, reached.address)
+        return Destination(reached, release_at(link))
+
+
+@contextmanager
+def staged(
+    request: RestoreRequest, into: Destination, tell: Tell
+) -> Iterator[tuple[Restored, Callable[[], None]]]:
+    """Load a restore point, and yield the plan and the function that writes it to a server."""
+    address = into.server.address
+    with temporary_restore(request, tell, into.release) as (point, scratch), about_target():
+        databases = f"; keys keep their own databases, not {address.db}" if address.db else ""
+        restored = replace(point, place=str(address), described=into.server.described + databases)
+        dialect = dialect_for(scratch.link, into.release, address)
+
+        def write() -> None:
+            with Link(address, reply_seconds=None) as link:
+                require_unused(link, address)
+                copying = Copying(scratch.link, link, address, tell, dialect)
+                copying.run(sorted(scratch.keys()), restored.keys)
+
+        yield restored, write
+
+
+class _TargetFailedError(Exception):
+    """Wraps the target's `TargetError`, so it is not taken for the scratch server's."""
+
+    def __init__(self, error: TargetError) -> None:
+        self.error = error
+
+
+@contextmanager
+def about_target() -> Iterator[None]:
+    """Wrap the block's `TargetError`, so `temporary_restore` does not blame its own server."""
+    try:
+        yield
+    except TargetError as error:
+        raise _TargetFailedError(error) from error
+
+
+@contextmanager
+def temporary_restore(
+    request: RestoreRequest, tell: Tell, target: Release | None = None
+) -> Iterator[tuple[Restored, ScratchServer]]:
+    """Run a scratch server at a restore point, with its queues prepared, until the block ends.
+
+    Raises:
+        SturdisError: As for `restore`.
+    """
+    restoring = Restoring(request, tell, target)
+    try:
+        with recording_damage(restoring.store), as_it_was(restoring) as (fetched, scratch):
+            yield restoring.prepare(fetched, scratch), scratch
+    except _TargetFailedError as failed:
+        raise failed.error from failed.error.__cause__
+
+
+@contextmanager
+def as_it_was(
+    restoring: "Restoring", *, for_any_user: bool = False
+) -> Iterator[tuple[Fetched, ScratchServer]]:
+    """Run a scratch server with exactly the data of a restore point, until the block ends.
+
+    It lacks what `Fetched.left_out` names, which is never part of a queue.
+
+    Args:
+        restoring: The restore point.
+        for_any_user: Whether to write and load the files as a restore into a folder does.
+
+    Raises:
+        SturdisError: As for `restore`.
+    """
+    with signals.unwinding(), temporary_folder("restore") as folder:
+        files = CopyFolder(folder / "data")
+        loading = restoring.load(files, *UNCHECKED, *UNCOMPRESSED, for_any_user=for_any_user)
+        with files.unfinished(), loading as (fetched, scratch, _program):
+            yield fetched, scratch
+
+
+def flush_check(
+    store: str, server: str | None, tell: Tell, names: Collection[Queue] = ()
+) -> DeletedJobs:
+    """Return a function that loads the data before a flush, and looks for jobs that it deleted.
+
+    With `names`, only the jobs of those queues count.
+    """
+    bases = {queue.base for queue in names}
+
+    def deleted_jobs(flush: Event) -> bool:
+        before = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
+        with as_it_was(Restoring(before, tell)) as (_fetched, scratch):
+            staging = set(staging_databases(scratch.link))
+            scratch.link.call("SELECT", 0)
+            return any(
+                any(snapshot.counts.values())
+                for snapshot, db in every_snapshot(scratch.link, is_alone=True)
+                if flush.db in (None, db) and db not in staging
+                if not bases or snapshot.queue.base in bases
+            )
+
+    return deleted_jobs
+
+
+class Restoring:
+    """The steps of one restore: select the objects, download them, prepare the queues.
+
+    Args:
+        request: The restore point.
+        tell: Called with the progress.
+        target: The release of the running server that it will be copied to, if there is one.
+        chains: The chains of a recent listing. If empty, the store is listed.
+    """
+
+    def __init__(
+        self,
+        request: RestoreRequest,
+        tell: Tell,
+        target: Release | None = None,
+        chains: tuple[Chain, ...] = (),
+    ) -> None:
+        self._target = target
+        self._request = request
+        self._tell = tell
+        self.store = open_store(request.store)
+        self._chains = chains or segments.chains(self.store)
+        deleted_jobs = flush_check(request.store, request.server, tell)
+        self.selection = choose(self.store, self._chains, request.wanted, deleted_jobs)
+
+    @property
+    def last_chain(self) -> str:
+        """The name of the last chain that can be restored."""
+        return [chain.name for chain in self._chains if chain.snapshots][-1]
+
+    def fetch(self, files: CopyFolder, *, for_any_user: bool = False) -> tuple[Fetching, Server]:
+        """Start the download, and return it with a server program that reads its snapshot.
+
+        Raises:
+            ServerError: There is no server, or not the one asked for.
+            DataError: `data.newer_server`.
+        """
+        download = self._download(files, for_any_user=for_any_user)
+        with (files.parts / os.fsdecode(BASE)).open("rb") as base:
+            format_ = servers.format_of(base.read(servers.HEAD_BYTES))
+        archived = servers.parse_release(download.record.server)
+        candidates = _candidates(self._request.server)
+        readers = [server for server in candidates if not format_ or servers.reads(server, format_)]
+        knows_all = any(not archived or servers.can_read(server, archived) for server in readers)
+        if not knows_all and (program := limits.translating_server(candidates)):
+            _translate(files, download)
+            return download, program
+        if not readers:
+            why = f"its format is {format_}; here: {', '.join(map(str, candidates))}"
+            raise limits.no_reader(download.record.server, why)
+        return download, plan.scratch_server(readers, archived, self._target)
+
+    def _download(self, files: CopyFolder, *, for_any_user: bool) -> Fetching:
+        with files.writing():
+            return Fetching(
+                self.store, self.selection, files.parts, self._tell, for_any_user=for_any_user
+            )
+
+    @contextmanager
+    def load(
+        self, files: CopyFolder, *settings: str, for_any_user: bool, is_kept: bool = False
+    ) -> Iterator[tuple[Fetched, ScratchServer, Server]]:
+        """Download the restore point, and run a scratch server on it until the block ends.
+
+        Raises:
+            SturdisError: As for `fetch` and `loaded`.
+        """
+        settings = (*settings, *(NO_DEFAULT_USER if for_any_user else ()))
+        download, program = self.fetch(files, for_any_user=for_any_user)
+        with ExitStack() as stack:
+            try:
+                running = stack.enter_context(
+                    loaded(files, download, program, *settings, is_kept=is_kept)
+                )
+            except DataError as error:
+                # A release does not say which modules the archived server had.
+                fallback = limits.translating_server(_candidates(self._request.server))
+                if error.code != "data.newer_server" or download.is_translated or not fallback:
+                    raise
+                with files.writing():
+                    shutil.rmtree(files.parts)
+                    files.parts.mkdir(mode=0o700)
+                download, program = self._download(files, for_any_user=for_any_user), fallback
+                _translate(files, download)
+                running = stack.enter_context(
+                    loaded(files, download, program, *settings, is_kept=is_kept)
+                )
+            yield *running, program
+
+    def prepare(self, fetched: Fetched, life: ScratchServer) -> Restored:
+        """Prepare the queues in the scratch server `life` for workers, and count them.
+
+        Raises:
+            DataError: `data.newer_server`, `data.not_proven`.
+        """
+        require_whole(fetched)
+        require_loaded(life)
+        last = self._chains[-1]
+        unfinished_ms = last.begun_ms if fetched.is_latest and not last.snapshots else None
+        # Jobs that were finished after it would run again.
+        is_old = not fetched.is_latest or unfinished_ms is not None
+        pause = is_old if self._request.pause is None else self._request.pause
+        _apply(life.link, leftovers(life.link))
+        life.link.call("SELECT", 0)
+        snapshots = list(every_snapshot(life.link, is_alone=True))
+        changes = [change for queue, db in snapshots for change in readied(queue, db, pause=pause)]
+        _apply(life.link, [FORGET_MOVE, *changes])
+        life.link.call("SELECT", 0)
+        counts = {str(queue.queue): _nonzero(queue.counts) for queue, _db in snapshots}
+        return Restored(
+            "", fetched.time_ms, fetched.position, fetched.is_latest, unfinished_ms, pause,
+            counts, sum(life.keys().values()), count_libraries(life.link),
+            self.selection.gaps, idempotent_streams=fetched.idempotent_streams,
+        )  # fmt: skip
+
+
+def _translate(files: CopyFolder, download: Fetching) -> None:
+    with files.writing():
+        _require_checksum(download.finish_snapshot())  # the translation gets a new one
+        try:
+            download.translate()
+        except (ValueError, IndexError) as error:
+            raise limits.no_reader(download.record.server, f"its snapshot: {error}") from error
+
+
+def require_whole(fetched: Fetched) -> None:
+    """Raise `data.newer_server` if data was omitted because the scratch server is too old."""
+    if fetched.left_out:
+        raise limits.only_queues(fetched.record.server, fetched.left_out)
+
+
+def require_loaded(scratch: ScratchServer) -> None:
+    """Raise `data.not_proven` if the server has refused a command of its files."""
+    if refused := scratch.refused():
+        raise _not_loaded("\n".join(refused))
+
+
+def _apply(link: Link, changes: Sequence[Resolution]) -> None:
+    """Run commands outside a transaction, which a later start on the files might skip."""
+    try:
+        ask(
+            link,
+            (command for change in changes for command in (("SELECT", change.db), change.words)),
+        )
+    except RefusedError as error:
+        raise _not_loaded(str(error)) from error
+
+
+_UNKNOWN_CONTENT = (
+    "Unknown (RDB encoding|object) type|foreign type|handle RDB format version"
+    "|Unknown command|no matching module"
+)
+"""Log lines of a server that is too old, or lacks a module. The hashes matched: it is no damage."""
+
+UNCHECKED = ("--rdbchecksum", "no")
+"""Server flags that skip the RDB checksum (a seventh of the load time). We check in parallel."""
+
+UNCOMPRESSED = ("--rdbcompression", "no")
+"""Server flags that keep DUMP from compressing, which takes longer than loading did."""
+
+
+@contextmanager
+def loaded(
+    files: CopyFolder, coming: Fetching, program: Server, *settings: str, is_kept: bool = False
+) -> Iterator[tuple[Fetched, ScratchServer]]:
+    """Finish a download while a scratch server loads it; the server runs until the block ends.
+
+    Args:
+        files: The folder that receives the files.
+        coming: The download.
+        program: The server.
+        settings: Its further arguments.
+        is_kept: Whether to fsync the files.
+
+    Raises:
+        ArchiveError: An object is damaged; `archive.moment` names the last point before it.
+        DataError: `data.not_proven`, `data.not_writable`.
+    """
+    folder, all_fetched = ScratchFolder(files.work, program, LOADED), list[Fetched]()
+
+    def fetch_rest() -> None:
+        with files.writing():
+            all_fetched.append(coming.finish())
+            _require_checksum(folder.file(BASE))
+            release()
+            for name in (BASE, INCREMENT) if is_kept else ():
+                _sync(folder.file(name))
+
+    try:
+        with ExitStack() as stack:
+            with files.writing():
+                release = stack.enter_context(fetching.gate(folder.file(GATE)))
+            try:
+                scratch = stack.enter_context(folder.loaded(*settings, meanwhile=fetch_rest))
+            except EndedError:  # it may have overtaken the download, which is complete now
+                scratch = stack.enter_context(folder.loaded(*settings))
+            yield all_fetched[0], scratch
+    except EndedError as error:
+        if re.search(_UNKNOWN_CONTENT, str(error)):
+            why = f"{program} ended with: {error}"
+            raise limits.no_reader(coming.record.server, why) from error
+        raise _not_loaded(str(error)) from error
+
+
+def _require_checksum(base: Path) -> None:
+    """Verify the RDB's checksum, if it has one; in chunks, since a mapping stays resident."""
+    crc, head, tail = 0, b"", b""
+    for chunk in chunks(base):
+        crc, head = checksum.crc64(chunk, crc), head or chunk[: servers.HEAD_BYTES]
+        tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
+    # With these bytes alone `fits` is true only if the format or the writer has no checksum.
+    if crc != 0 and not checksum.fits(head + tail):
+        raise _not_loaded("the checksum of the snapshot does not match")
+
+
+def is_release(server: Server, wanted: str) -> bool:
+    """Return whether a program matches a release such as `valkey 9.1.2`, ignoring the patch."""
+    return str(server.release).rpartition(".")[0] == wanted.rpartition(".")[0]
+
+
+def _candidates(asked: str | None) -> list[Server]:
+    """Return the server that was asked for, or else those that are installed.
+
+    Raises:
+        ServerError: There is none, or not the one asked for.
+    """
+    installed = binaries.installed() if asked is None else []
+    return installed or [servers.choose(binaries.offers(asked, None)).server]
+
+
+def _not_loaded(why: str) -> DataError:
+    return DataError(
+        "data.not_proven",
+        "the server cannot load this restore point",
+        why=why,
+        do=f"{sturdis()} restore … --server PATH, with the release that wrote it",
+    )
+
+
+def every_snapshot(link: Link, *, is_alone: bool = False) -> Iterator[tuple[QueueSnapshot, int]]:
+    """Yield a snapshot of each queue, and its database; `is_alone` as for `every_queue`."""
+    for db, names in queues.every_queue(link, is_alone=is_alone):
+        for snapshot in queues.look(link, names):
+            yield snapshot, db
+
+
+def _nonzero(counts: Mapping[str, int]) -> dict[str, int]:
+    return {state: count for state, count in counts.items() if count}
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())

@@ -1,0 +1,410 @@
+"""`archive run --serve`: a server that lost its volume restores itself by replicating the archive.
+
+Its own image loads the data, so its pod needs no other: docs/decisions/archive.md#a-lost-volume.
+The other side is model/render/scripts/restore.sh.
+"""
+
+import contextlib
+import hashlib
+import hmac
+import socketserver
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from threading import Event, Lock
+from typing import cast
+
+from sturdis.access.reach.server import locate
+from sturdis.access.redis import rewrite
+from sturdis.access.redis.client import Link, ask, packed
+from sturdis.data.archive import run as archive
+from sturdis.data.archive import segments
+from sturdis.data.archive.notices import (
+    Notice,
+    NotRenewed,
+    Proven,
+    Removed,
+    Renewed,
+    RestoreFailed,
+    ServerRestored,
+)
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.damage import recording_damage
+from sturdis.data.archive.stream.primary import Primary
+from sturdis.data.archive.stream.writer import replicas
+from sturdis.data.archive.stream.writer.archiver import EVERY, Archiver
+from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
+from sturdis.data.restore import fetching, prove, snapshot
+from sturdis.data.restore.fetching import Fetched
+from sturdis.data.restore.jobs import FORGET_MOVE, readied
+from sturdis.data.restore.live import leftovers
+from sturdis.data.restore.plan import Latest, Selection
+from sturdis.data.restore.run import choose, every_snapshot
+from sturdis.data.restore.snapshot import Made
+from sturdis.errors import ArchiveError, SturdisError, TargetError
+from sturdis.model import address as addresses
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.target import TargetRequest
+from sturdis.text.invocation import sturdis
+
+SILENT_SECONDS = 60.0
+"""The socket timeout. A server that is loading data sends a newline every few seconds."""
+
+LONGEST_WORD = 1 << 16
+"""Longest argument of a request, in bytes; a password may be long."""
+
+PROMOTE = ("REPLICAOF", "NO", "ONE")
+
+HISTORY = b"0" * 40
+"""The replication ID that we announce; the server makes its own when it is promoted."""
+
+
+def run(
+    target: TargetRequest,
+    address: str,
+    notify: Callable[[Notice], None],
+    stop: Event,
+    *,
+    port: int,
+    authority: Path | None = None,
+    every: float = EVERY,
+    keep: float | None = None,
+    max_loss: float | None = None,
+    sentinel: str | None = None,
+    expect: Sequence[str] = (),
+) -> None:
+    """Archive a server until `stop` is set, and restore it when it has lost its data.
+
+    An unreachable server or store is retried, also at the start: the server may wait for us.
+
+    Args:
+        target: The server.
+        address: The store's address.
+        notify: Called with each notice, from several threads.
+        stop: Set from another thread, or by a signal.
+        port: Where the server asks for its data.
+        authority: Certificate of the cluster's authority; it tells servers of one address apart.
+        every: Seconds between two segments while something is written.
+        keep: The retention in seconds, applied after each proof; None disables pruning.
+        max_loss: Seconds that the archive may be behind before the server refuses writes.
+        sentinel: An address that resolves to all sentinels, if `target` is the first server of a
+            group. A replica of their master is followed, and `target` only names the archive.
+        expect: As for `Archiver`.
+
+    Raises:
+        ArchiveError: `archive.not_ours`, `archive.foreign`, `archive.refused`; another archiver
+            writes there.
+        AccessError: The server refuses the login.
+    """
+    server, store = locate(target, reads_only=True).address, open_store(address)
+    owner = owner_of(server, authority)
+    find_master = None if sentinel is None else _master_finder(server, sentinel)
+    archiver = Archiver(
+        server, store, notify, every=every, owner=owner, max_loss=max_loss,
+        find_server=None if find_master is None else replicas.ReplicaChoice(find_master),
+        recorded_as=str(server.without_login()), expect=expect,
+    )  # fmt: skip
+    on_proof = partial(_expect_proofs, archiver, keep)
+    source = Source(store, owner, server, notify, keep, stop, Lock(), find_master, on_proof)
+    with _Listener(port, source).serving():
+        archiver.keep_running(stop)
+
+
+def _master_finder(login: Address, sentinel: str) -> Callable[[], Address]:
+    address = addresses.parse(sentinel)
+    return partial(replicas.named_master, replace(login, host=address.host, port=address.port))
+
+
+def _expect_proofs(archiver: Archiver, keep: float | None) -> None:
+    """Record a daily schedule of test restores in the store, for `archive status` to check.
+
+    A CronJob starts them, so the archiver only learns of them when the first one begins.
+    """
+    archiver.proof_seconds, archiver.keep = DAY_SECONDS, keep
+    archiver.promise(archiver.known)
+
+
+def owner_of(server: Address, authority: Path | None) -> str:
+    """Return the identity of the only server that may write to the archive."""
+    where = str(server.without_login())
+    if authority is None:
+        return where
+    return f"{where} in cluster {hashlib.sha256(authority.read_bytes()).hexdigest()[:16]}"
+
+
+@dataclass(frozen=True)
+class Source:
+    """The archive that is served, and the server that it belongs to."""
+
+    store: Store
+    owner: str
+    login: Address
+    """The archived server's address and login."""
+    tell: Callable[[Notice], None]
+    keep: float | None
+    """The retention in seconds; None keeps everything."""
+    stop: Event
+    renewing: Lock = field(default_factory=Lock)
+    """Serializes test restores: two snapshots at one position would have the same name."""
+    find_master: Callable[[], Address] | None = None
+    """Returns the master of a Sentinel group; None for a single server."""
+    on_proof: Callable[[], None] = lambda: None
+    """Called when the nightly test restore begins."""
+
+    def master(self) -> Address:
+        """Return the server that takes the writes now."""
+        return self.login if self.find_master is None else self.find_master()
+
+    def has_data(self) -> bool:
+        """Return whether there is anything to restore.
+
+        Raises:
+            ArchiveError: `archive.not_ours`, `archive.foreign`; `archive.store`.
+        """
+        return any(chain.snapshots for chain in segments.begin_archive(self.store, self.owner))
+
+    def admits(self, login: list[bytes]) -> bool:
+        """Return whether the arguments of AUTH are the server's login."""
+        password = self.login.password or ""
+        return hmac.compare_digest(login[-1], password.encode(errors="surrogateescape"))
+
+
+def _rewrite(link: Link) -> None:
+    """Make a restored server rewrite its AOF, so that it holds a snapshot and no transactions.
+
+    The stream's transactions would be checked against the users of the next start. If the rewrite
+    fails, the files stay as they are, and the start script takes those transactions apart.
+    """
+    rewrite.anew(link, lambda: replies.parse(replies.text(link.call("INFO", "persistence"))))
+
+
+class _Listener(socketserver.ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+
+    def __init__(self, port: int, source: Source) -> None:
+        super().__init__(("", port), _RequestHandler)
+        self.source = source
+
+    @contextlib.contextmanager
+    def serving(self) -> Iterator[None]:
+        """Serve connections in a background thread until the block ends."""
+        thread = threading.Thread(target=self.serve_forever, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            self.shutdown()
+            thread.join()
+            self.server_close()
+
+
+class _RequestHandler(socketserver.StreamRequestHandler):
+    """Serves one connection of a server, or of its start script."""
+
+    timeout = SILENT_SECONDS
+    _sent = 0
+    """Bytes of the stream sent after the snapshot."""
+
+    @property
+    def _source(self) -> Source:
+        return cast("_Listener", self.server).source
+
+    def handle(self) -> None:
+        """Answer requests until the client disconnects."""
+        with contextlib.suppress(OSError, ValueError):  # it disconnected, or does not speak RESP
+            self._answer()
+
+    def _answer(self) -> None:
+        is_admitted, port, trial = self._source.login.password is None, 0, ""
+        for name, *words in self._commands():
+            match name.upper():
+                case b"AUTH" if words and self._source.admits(words):
+                    is_admitted = True
+                    self._reply(b"+OK")
+                case b"AUTH":
+                    self._reply(b"-WRONGPASS this is the password of the server's user for Sturdis")
+                case _ if not is_admitted:
+                    self._reply(b"-NOAUTH Authentication required.")
+                case b"PING":
+                    self._reply(b"+PONG")
+                case b"EXISTS":
+                    self._reply(self._has_data())
+                case b"REPLCONF":
+                    port = int(words[1]) if words[0] == b"listening-port" else port
+                    trial = words[1].decode() if words[0] == b"ip-address" else trial
+                    self._reply(b"+OK")
+                case b"PSYNC":
+                    self._replicate(port, trial)
+                    return
+                case _:
+                    self._reply(b"-ERR this is no server, but an archive")
+
+    def _commands(self) -> Iterator[list[bytes]]:
+        """Yield each request; empty lines are keepalives."""
+        while line := self.rfile.readline():
+            if line.strip():
+                yield [self._argument() for _word in range(int(line[1:]))]
+
+    def _argument(self) -> bytes:
+        length = int(self.rfile.readline()[1:])
+        if length > LONGEST_WORD:
+            raise ValueError(length)
+        return self.rfile.read(length + 2)[:length]
+
+    def _reply(self, line: bytes) -> None:
+        self.wfile.write(line + b"\r\n")
+
+    def _has_data(self) -> bytes:
+        try:
+            return b":%d" % self._source.has_data()
+        except SturdisError as error:
+            text = " ".join(f"{error.what}: {error.why}".split())
+            return f"-ERR {text}".encode(errors="replace")
+
+    def _replicate(self, port: int, trial: str) -> None:
+        """Send the data to a server, and report the outcome.
+
+        Args:
+            port: Its listening port.
+            trial: The address that a proof's server announces; empty for the archived server,
+                which has a DNS name. The connection's source may be a node's address.
+        """
+        login = self._source.login
+        replica = replace(login, host=trial or login.host, port=port)
+        tell = self._source.tell
+        try:
+            if trial:
+                self._prove(replica)
+            else:
+                tell(self._restore(replica))
+        except SturdisError as error:  # the server asks again
+            tell(RestoreFailed(error.what, error.why))
+        except OSError as error:
+            tell(RestoreFailed(f"{replica} hung up", error.strerror or str(error)))
+
+    def _require_gone(self) -> None:
+        """Refuse to restore a second copy of a server that is running.
+
+        Raises:
+            TargetError: `target.in_use`.
+        """
+        login = self._source.login
+        try:
+            Link(login).close()
+        except TargetError as error:
+            if error.code == "target.unreachable":
+                return
+            raise
+        raise TargetError(
+            "target.in_use",
+            f"{login} lives, and another server asks for its data",
+            why="its jobs would run twice",
+            do=f"{sturdis()} restore STORE --into PLACE, if you want a copy",
+        )
+
+    def _restore(self, replica: Address) -> Notice:
+        """Send the latest point, prepare its queues, and promote the server."""
+        self._require_gone()
+        Link(replica).close()  # its name may still lead to a pod that is gone
+        chains = segments.chains(self._source.store)
+        with recording_damage(self._source.store):
+            reached = self._send(choose(self._source.store, chains, Latest()))
+        # A later snapshot was started, so any number of jobs may have finished since.
+        is_old = not chains[-1].snapshots
+        with Link(replica) as link:
+            snapshots = list(every_snapshot(link))
+            changes = [
+                change for queue, db in snapshots for change in readied(queue, db, pause=is_old)
+            ]
+            for change in (FORGET_MOVE, *changes, *leftovers(link)):
+                self._feed(wire.select(change.db) + packed(change.words))
+            self._await_all()
+            if reached.segments:
+                _rewrite(link)
+            keys, _promoted = ask(link, [("DBSIZE",), PROMOTE])
+        return ServerRestored(keys if isinstance(keys, int) else 0, reached.time_ms, is_old)
+
+    def _prove(self, replica: Address) -> None:
+        """Restore the live server's current position, and compare; shut down on a difference.
+
+        Otherwise the replica's snapshot is stored, and the archive is pruned.
+        """
+        store = self._source.store
+        self._source.on_proof()
+        with Link(self._source.master()) as live:
+            measured = prove.measure(live, str(store))
+            now_ms = prove.earlier_clock(live)
+        try:
+            selection = choose(store, measured.chains, measured.place)
+            self._send(selection)
+        except ArchiveError as error:
+            prove.record_failure(measured, store, error)
+            raise
+        with Link(replica) as link:
+            proof = prove.compare(measured, link, store)
+        self._source.tell(Proven(proof))
+        is_renewed = measured.shows_sound_archive(proof) and self._renew(replica, selection, now_ms)
+        is_done = is_renewed and not proof.differences
+        with contextlib.suppress(TargetError), Link(replica) as link:
+            link.call(*(PROMOTE if is_done else ("SHUTDOWN", "NOSAVE")))
+
+    def _renew(self, replica: Address, selection: Selection, now_ms: int) -> bool:
+        """Store the snapshot of a verified server, and prune the archive.
+
+        The snapshot that it was made from is verified too, and always stays. Return False if no
+        snapshot could be stored, or the archive is damaged. A refusal to delete is no failure.
+        """
+        source, is_stored = self._source, False
+        try:
+            with source.renewing:
+                if selection.segments and (made := self._snapshot(replica, selection)).size:
+                    source.tell(Renewed(made.time_ms, made.size))
+                is_stored = True
+                if source.keep is not None:
+                    since = min(now_ms - round(1000 * source.keep), selection.snapshot.time_ms)
+                    removed = archive.remove_expired(source.store, since, lambda _expired: None)
+                    if removed.objects:
+                        source.tell(Removed(len(removed.objects), removed.size, removed.since_ms))
+        except SturdisError as error:
+            source.tell(NotRenewed(error.what, error.why))
+            return is_stored and error.code != "archive.damaged"
+        return True
+
+    def _snapshot(self, replica: Address, selection: Selection) -> Made:
+        store, chain = self._source.store, selection.chain
+        last, tail = fetching.rest(store, selection)
+        self._feed(tail)
+        self._await_all()
+        archived = segments.read_record(store, chain, selection.snapshot).address
+        with Primary(replica, self._source.stop) as server:
+            return snapshot.take(server, store, chain, last, archived)
+
+    def _send(self, selection: Selection) -> Fetched:
+        """Send a restore point, and return when the server has applied it."""
+        store = self._source.store
+        record = segments.read_record(store, selection.chain, selection.snapshot)
+        self._reply(b"+FULLRESYNC %b 0" % HISTORY)
+        self._reply(b"$%d" % record.size)
+        for chunk in segments.read_snapshot(store, selection.chain, selection.snapshot, record):
+            self.wfile.write(chunk)
+        self._await_all()  # it reads nothing while it loads, however long that takes
+        for body, reached in fetching.follow(store, selection, record):  # noqa: B007  the last is returned
+            self._feed(body)
+        self._await_all()
+        return reached
+
+    def _feed(self, commands: bytes) -> None:
+        self.wfile.write(commands)
+        self._sent += len(commands)
+
+    def _await_all(self) -> None:
+        """Return when the server has executed all that was sent."""
+        for words in self._commands():
+            if words[:2] == [b"REPLCONF", b"ACK"] and int(words[2]) >= self._sent:
+                return
+        raise ConnectionError("it closed the connection before the end")

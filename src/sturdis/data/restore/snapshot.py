@@ -1,0 +1,158 @@
+"""New snapshots from the archive itself: the live server is not asked, and does not fork.
+
+`archive snapshot` makes one on this machine. In a cluster the server of the nightly proof does.
+"""
+
+import os
+from collections import deque
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from sturdis.access.local import signals
+from sturdis.access.local.aof_guard import chunks
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain, Place, Segment, SnapshotRecord
+from sturdis.data.archive.segments import SnapshotUpload
+from sturdis.data.archive.stores.store import Store, exists
+from sturdis.data.archive.stream.primary import Primary
+from sturdis.data.copy.folder import CopyFolder
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import Latest
+from sturdis.data.restore.run import RestoreRequest, Restoring, is_release, loaded
+from sturdis.errors import DataError, ServerError
+from sturdis.model import servers
+from sturdis.model.servers import Server
+from sturdis.text.invocation import sturdis
+
+KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
+"""Server flags that stop keys from expiring, by making it a replica of nothing.
+
+The data is from the past, and a later command may extend a key's life with PERSIST or EXPIRE.
+"""
+
+
+class Made(Struct, frozen=True):
+    """A snapshot that was stored."""
+
+    time_ms: int
+    """The point in time whose state it holds."""
+    size: int
+    """Bytes, uncompressed."""
+    segments: int
+    """How many segments a later restore can now skip; 0 if no snapshot was made."""
+    offset: int = 0
+    """The replication offset of that point."""
+
+
+def make(
+    address: str,
+    server: str | None,
+    tell: Tell = lambda _step: None,
+    chains: tuple[Chain, ...] = (),
+) -> Made:
+    """Load the latest point of an archive, and store its snapshot after the last segment.
+
+    Args:
+        address: The store's address.
+        server: The program that makes it; None picks an installed one of the archived release.
+        tell: Called with the progress.
+        chains: Those of a recent listing, whose end then counts as the latest point.
+
+    Raises:
+        ServerError: `server.missing`: no program of that release is installed.
+        SturdisError: As for `restore`.
+    """
+    restoring = Restoring(RestoreRequest(address, Latest(), server), tell, chains=chains)
+    store, selection = restoring.store, restoring.selection
+    if not selection.segments:
+        return Made(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
+    (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
+    with signals.unwinding(), temporary_folder("snapshot") as folder:
+        files = CopyFolder(folder / "data")
+        with files.unfinished():
+            download, program = restoring.fetch(files)
+            archived = _snapshot_release(program, download.record.server)
+            with loaded(files, download, program, *KEEPS_EXPIRED) as (fetched, scratch):
+                keys, manifest = sum(scratch.keys().values()), scratch.rewrite()
+            if manifest is None or manifest.base is None:
+                raise DataError(
+                    "data.not_proven",
+                    "no snapshot was made",
+                    why="the server did not rewrite its file",
+                    do=f"{sturdis()} archive snapshot --server PATH STORE, with {archived}",
+                )
+            content = chunks(files.parts / os.fsdecode(manifest.base.name))
+            origin = Origin(archived, keys, fetched.record.address)
+            size = _store(store, selection.chain, last, origin, content)
+    return Made(last.head.time_ms, size, fetched.segments, last.head.end)
+
+
+def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: str) -> Made:
+    """Store the snapshot of a server that replicates the archive up to the end of a segment.
+
+    Args:
+        server: The server. While it is a replica, it deletes no key that expires.
+        store: The archive's store.
+        chain: The segment's chain.
+        last: The segment.
+        archived: The address of the server that was archived.
+
+    Raises:
+        ArchiveError: `archive.refused`; `archive.store`.
+        TargetError: It is not ready, or is gone.
+    """
+    server.follow("?", -1)
+    origin = Origin(server.server, server.keys, archived)
+    size = _store(store, chain, last, origin, server.snapshot())
+    return Made(last.head.time_ms, size, 0, last.head.end)
+
+
+class Origin(Struct, frozen=True):
+    """The source of a snapshot."""
+
+    server: str
+    """Product and version that can read it."""
+    keys: int
+    address: str
+    """The archived server's address."""
+
+
+def _store(
+    store: Store, chain: Chain, last: Segment, origin: Origin, content: Iterable[bytes]
+) -> int:
+    """Store a snapshot for the end of a segment. Return its size; 0 if it exists already.
+
+    A second upload would overwrite it, and no longer match its record.
+    """
+    head = last.head
+    place = Place(head.number + 1, head.end, head.time_ms)
+    if exists(store, chain.record(place)):
+        return 0
+    upload = SnapshotUpload(content)
+    store.upload(chain.snapshot(place), upload)
+    record = SnapshotRecord(
+        head.history, head.end, head.time_ms, origin.server, origin.keys, upload.size,
+        upload.sha256, last.sha256, head.db, origin.address,
+    )  # fmt: skip
+    store.create(chain.record(place), segments.packed_record(record))
+    return upload.size
+
+
+def _snapshot_release(program: Server, wanted: str) -> str:
+    """Return the release to record for a snapshot that `program` writes.
+
+    Raise `server.missing` if the archived release, `wanted`, might not be able to read it.
+    """
+    release, archived = str(program.release), servers.parse_release(wanted)
+    if archived is not None and archived.too_old:  # it gets its data by value in any case
+        return release
+    if not is_release(program, wanted):
+        raise ServerError(
+            "server.missing",
+            f"no {wanted or 'server of the archived release'} is installed to write the snapshot",
+            why=f"{release} may write one that it cannot read",
+            do=f"{sturdis()} archive snapshot --server PATH STORE, with that release",
+        )
+    return wanted

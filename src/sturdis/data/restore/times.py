@@ -1,0 +1,136 @@
+"""Reads times as people type them, and shows them in the local zone and in UTC."""
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from sturdis.data.archive.layout import shown_time
+from sturdis.text.units import parse_duration
+
+_AGE = re.compile(r"-?\s*(?P<duration>(?:[0-9.]+\s*[a-z]+\s*)+?)(?:\s+ago)?")
+
+_TIME = re.compile(
+    r"""(?:(?P<day>\d{4}-\d\d-\d\d|today|yesterday)(?:T|\s+))?
+    (?P<hour>\d\d?)(?::(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?
+    \s*(?P<half>[ap]m\b)?
+    \s*(?P<zone>[a-z][a-z0-9_/+:-]*|[+-][\d:]+)?""",
+    re.VERBOSE | re.IGNORECASE | re.ASCII,
+)
+
+_OFFSET = re.compile(r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?")
+
+_DOTTED = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
+"""`14.02`, which `datetime.fromisoformat` reads as 14:00:00.02."""
+
+_EPOCH = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})[.,][0-9]+")
+
+_COMPACT = re.compile(r"([01]?[0-9]|2[0-3])([0-5][0-9])")
+
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH = f"(?P<month>{'|'.join(_MONTHS)})"
+_WRITTEN = tuple(
+    re.compile(rf"(?:(?:mon|tue|wed|thu|fri|sat|sun),? )?{day} {rest}", re.IGNORECASE | re.ASCII)
+    for day in (rf"{_MONTH} (?P<day>\d\d?),?", rf"(?P<day>\d\d?) {_MONTH}")
+    for rest in (r"(?P<year>\d{4}),? (?P<time>.+?)(?: \(.*\))?", r"(?P<time>.+) (?P<year>\d{4})")
+)
+"""Date formats with a month name: `date`, JavaScript's `Date`, HTTP, and the Redis log."""
+
+
+def with_colons(text: str) -> str:
+    """Return `14:02` for `1402`; empty if a text does not read as HHMM or HMM."""
+    match = _COMPACT.fullmatch(text.strip())
+    return ":".join(match.groups()) if match else ""
+
+
+def parse(text: str, now_ms: int | None) -> int:
+    """Parse a time or an age, and return it in Unix milliseconds.
+
+    A time of day without a date is its occurrence nearest to `now_ms`.
+
+    Raises:
+        ValueError: The text cannot be parsed. The message is shown to the user.
+    """
+    text = _with_iso_date(" ".join(text.split()))
+    if epoch := _EPOCH.fullmatch(text):
+        return int(Decimal(text.replace(",", ".")) * (1000 if epoch["seconds"] else 1))
+    match = _TIME.fullmatch(text)
+    if match and (match["minute"] or match["half"]):
+        return _to_ms(_resolve(match, now_ms))
+    if now_ms is not None and text.lower() == "now":
+        return now_ms
+    if now_ms is not None and (age := _AGE.fullmatch(text)):
+        return now_ms - round(parse_duration(age["duration"]) * 1000)
+    if _DOTTED.search(text):
+        raise ValueError("hours, minutes and seconds are separated by colons, as in 14:02:11")
+    try:
+        return _to_ms(datetime.fromisoformat(text))
+    except ValueError:
+        raise ValueError("it has none of the known forms") from None
+
+
+def _with_iso_date(text: str) -> str:
+    for form in _WRITTEN:
+        if match := form.fullmatch(text):
+            month = _MONTHS.index(match["month"].lower()) + 1
+            return f"{match['year']}-{month:02}-{int(match['day']):02} {match['time']}"
+    return text
+
+
+def _resolve(match: re.Match[str], now_ms: int | None) -> datetime:
+    hour, day = int(match["hour"]), (match["day"] or "").lower()
+    if match["half"]:
+        if hour not in range(1, 13):
+            raise ValueError("with am or pm the hour is 1 to 12")
+        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
+    microsecond = int((match["fraction"] or "")[:6].ljust(6, "0"))
+    clock = time(hour, int(match["minute"] or 0), int(match["second"] or 0), microsecond)
+    if day[:1].isdigit():
+        return _in_zone(datetime.combine(date.fromisoformat(day), clock), match["zone"])
+    if now_ms is None:
+        raise ValueError("it has no date")
+    now = datetime.fromtimestamp(now_ms / 1000, _zone(match["zone"] or ""))
+    shifts = {"today": (0,), "yesterday": (-1,), "": (-1, 0, 1)}[day]
+    candidates = (datetime.combine(now.date() + timedelta(days), clock) for days in shifts)
+    nearest = min(candidates, key=lambda candidate: abs(candidate - now.replace(tzinfo=None)))
+    return _in_zone(nearest, match["zone"])
+
+
+def _in_zone(wall: datetime, name: str | None) -> datetime:
+    """Return a wall-clock time in a zone. An abbreviation must be that of the local zone."""
+    zone = _zone(name or "")
+    readings = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
+    if name and zone is None:
+        readings = {
+            reading for reading in readings if reading.astimezone().tzname() == name.upper()
+        }
+        if not readings:
+            raise ValueError(f"{name} is not the local zone; write UTC, +01:00 or Europe/Berlin")
+    if len(readings) > 1:
+        raise ValueError("the clocks changed at that time; add the offset, such as +01:00")
+    return readings.pop()
+
+
+def _zone(name: str) -> tzinfo | None:
+    """Return a zone; None for the local one."""
+    if name.upper() in ("Z", "UTC", "GMT"):
+        return UTC
+    if offset := _OFFSET.fullmatch(name.upper()):
+        shift = timedelta(hours=int(offset["hours"]), minutes=int(offset["minutes"] or 0))
+        return timezone(-shift if offset["sign"] == "-" else shift)
+    try:
+        return ZoneInfo(name) if "/" in name else None
+    except ZoneInfoNotFoundError:
+        raise ValueError(f"there is no time zone {name}") from None
+
+
+def _to_ms(point: datetime) -> int:
+    return round(point.astimezone(UTC).timestamp() * 1000)
+
+
+def shown(time_ms: int) -> str:
+    """Return a time in UTC and, unless that is the same, in the local zone."""
+    local = datetime.fromtimestamp(time_ms // 1000, UTC).astimezone()
+    if not local.utcoffset():
+        return shown_time(time_ms)
+    return f"{shown_time(time_ms)} ({local:%Y-%m-%d %H:%M:%S %Z})"

@@ -1,0 +1,196 @@
+"""Copies keys from a scratch server to a running one, in constant memory."""
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from itertools import repeat
+
+import msgspec
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.data.migrate import copying
+from sturdis.data.migrate.copying import Dialect
+from sturdis.errors import TargetError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.commands import PLAIN
+from sturdis.model.replies import ErrorReply, Reply, text
+from sturdis.text.invocation import sturdis
+
+FIRST_BATCH, LARGEST_BATCH = 50, 2000
+BATCH_BYTES = 1 << 20
+"""The number of keys in a batch is adapted to their size, to stay near this."""
+
+BY_VALUE_BATCH = 200
+"""Keys in a batch where their size is not measured: a large job has a megabyte."""
+
+_LENGTH_BYTES = 8
+
+
+class KeyLog(AbstractContextManager["KeyLog"]):
+    """The keys that were written, in a temporary file."""
+
+    def __init__(self) -> None:
+        self._file = tempfile.TemporaryFile()  # noqa: SIM115  closed by __exit__
+        self._last_batch = (0, 0)
+        """The last batch's offset in the file, and `count` before it."""
+        self.count = 0
+
+    def __exit__(self, *_error: object) -> None:
+        self._file.close()
+
+    def add(self, db: int, keys: Sequence[bytes]) -> None:
+        """Record a batch."""
+        batch = msgspec.msgpack.encode((db, keys))
+        self._last_batch = self._file.seek(0, 2), self.count
+        self._file.write(len(batch).to_bytes(_LENGTH_BYTES) + batch)
+        self.count += len(keys)
+
+    def amend(self, db: int, keys: Sequence[bytes]) -> None:
+        """Replace the last batch."""
+        position, self.count = self._last_batch
+        self._file.truncate(position)
+        self.add(db, keys)
+
+    def __iter__(self) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield each batch with its database."""
+        self._file.seek(0)
+        while length := int.from_bytes(self._file.read(_LENGTH_BYTES)):
+            yield msgspec.msgpack.decode(self._file.read(length), type=tuple[int, list[bytes]])
+
+    def among(self, db: int, keys: Sequence[bytes]) -> set[bytes]:
+        """Return which of these keys were recorded. This reads the whole file."""
+        wanted = set(keys)
+        return {
+            key for batch_db, batch in self if batch_db == db for key in wanted.intersection(batch)
+        }
+
+
+class Transfer:
+    """Copies batches of keys, and never overwrites a key.
+
+    Args:
+        source: A server whose keys change only by expiring.
+        target: The running server.
+        address: The target's address, for errors.
+        log: Records each key before it is sent, so that it can be removed after a lost reply.
+        dialect: How to copy by value; None uses DUMP and RESTORE.
+    """
+
+    def __init__(
+        self, source: Link, target: Link, address: Address, log: KeyLog, dialect: Dialect | None
+    ) -> None:
+        self._source, self._target, self._address = source, target, address
+        self._log, self._dialect = log, dialect
+        self._size = FIRST_BATCH if dialect is None else BY_VALUE_BATCH
+        self._db, self._has_expiries = 0, True
+
+    def select(self, source_db: int, target_db: int) -> None:
+        """Copy from one database into another from now on.
+
+        Raises:
+            TargetError: `target.refused`.
+        """
+        self._source.call("SELECT", source_db)
+        require(self._target.call("SELECT", target_db), f"database {target_db}", self._address)
+        keyspace = replies.parse(text(self._source.call("INFO", "keyspace")))
+        sizes = replies.parts(keyspace.get(f"db{source_db}", ""))
+        self._db, self._has_expiries = target_db, sizes.get("expires") != "0"
+
+    def batches(self) -> Iterator[list[bytes]]:
+        """Yield the keys of the source database; SCAN repeats some if its table shrinks."""
+        for scanned in client.steps(self._source, at_once=LARGEST_BATCH):
+            keys, start = list(dict.fromkeys(scanned)), 0
+            while start < len(keys):
+                batch = keys[start : start + self._size]
+                start += len(batch)
+                yield batch
+
+    def copy(self, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Copy keys, and return those that have an expiry.
+
+        Raises:
+            TargetError: `target.refused`; `target.in_use`: another client has created one.
+        """
+        if self._dialect is not None:
+            return self._copy_values(keys, self._dialect)
+        deadlines = [0] * len(keys)
+        if self._has_expiries:  # first, or a key that expires in between would last for ever
+            asked = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
+            deadlines = [max(0, replies.count(reply)) for reply in asked]
+        payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
+        commands = [
+            (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
+            for key, deadline, payload in zip(keys, deadlines, payloads, strict=True)
+            if type(payload) is bytes  # else it has expired
+        ]
+        names = keys if len(commands) == len(keys) else [command[1] for command in commands]
+        self._log.add(self._db, names)
+        answers = self._target.call_many(commands)
+        if answers.count(b"OK") != len(answers):
+            self._require_repeats(dict(zip(names, answers, strict=True)))
+        size = sum(len(command[3]) for command in commands)
+        fitting = BATCH_BYTES * len(keys) // max(size, 1)
+        self._size = max(1, min(fitting, 2 * self._size, LARGEST_BATCH))
+        if not self._has_expiries:
+            return ()
+        return [key for key, deadline in zip(keys, deadlines, strict=True) if deadline]
+
+    def _require_repeats(self, answers: dict[bytes, Reply]) -> None:
+        """Raise the first error reply, except for keys that an earlier batch already copied."""
+        refused = {key: answer for key, answer in answers.items() if isinstance(answer, ErrorReply)}
+        self._log.amend(self._db, [key for key in answers if key not in refused])
+        repeated = self._log.among(self._db, list(refused))
+        for key, reply in refused.items():
+            if key not in repeated:
+                require(reply, text(key), self._address)
+
+    def _copy_values(self, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
+        values = copying.read_values(self._source, keys, dialect)
+        if self._existing([value.key for value in values]):
+            repeated = self._log.among(self._db, keys)
+            values = [value for value in values if value.key not in repeated]
+            # Unlike RESTORE, these commands would write over another client's key.
+            if foreign_keys := self._existing([value.key for value in values]):
+                why = f"others have created {foreign_keys} of its keys meanwhile"
+                raise in_use(self._address, why, "stopped workers and producers")
+        self._log.add(self._db, [value.key for value in values])
+        try:
+            ask(self._target, (command for value in values for command in value.writes))
+        except RefusedError as error:
+            require(ErrorReply(str(error)), "a key", self._address)
+        return [value.key for value in values if value.expires]
+
+    def _existing(self, keys: Sequence[bytes]) -> int:
+        reply = self._target.call("EXISTS", *keys) if keys else 0
+        require(reply, "the keys", self._address)
+        return replies.count(reply)
+
+
+def require(reply: Reply, what: str, address: Address) -> None:
+    """Raise `target.refused` for an error reply to writing `what`."""
+    if isinstance(reply, ErrorReply):
+        do = f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}"
+        if reply.text.startswith("NOPERM"):
+            do = (
+                "run it again as a user who may do that: --into redis://USER@HOST:PORT, with the "
+                "password in REDISCLI_AUTH"
+            )
+        raise TargetError(
+            "target.refused",
+            f"{address} refuses {what}",
+            why=reply.text,
+            do=do,
+        )
+
+
+def in_use(address: Address, why: str, wanted: str) -> TargetError:
+    """Return the error that the target is in use. `wanted` says what to retry with instead."""
+    return TargetError(
+        "target.in_use",
+        f"{address} is in use",
+        why=why,
+        do=f"{sturdis()} restore again with {wanted}, or into a folder: --into DIR; --replace "
+        "replaces all data of an archived server",
+    )

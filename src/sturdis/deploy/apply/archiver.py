@@ -1,0 +1,158 @@
+"""Checks the archiver's pod and log after an apply, and starts the first test restore."""
+
+import re
+import threading
+import time
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, stopped_archiver, troubles
+from sturdis.access.kubernetes.watch import archiver_pod
+from sturdis.errors import ClusterError
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import CRON_JOB, DEPLOYMENT, Manifest, Ref, ref_of
+from sturdis.model.render import archive, metadata, pod_scripts
+from sturdis.model.spec import Spec
+
+SECONDS = 30.0
+"""How long to wait for an archiver to report: it tries twice before it logs a failure."""
+
+LOOK_SECONDS = 1.0
+
+BEHIND = re.compile(
+    r"falls behind, and tries again: (?P<what>the archive at .*)\n +why: +(?P<why>.*)"
+)
+UP_TO_DATE = "up to date again"
+"""Patterns for the archiver's log messages, which cli/archive/notices.py writes."""
+
+
+class Archiving(Struct, frozen=True):
+    """The state of an archiver."""
+
+    is_known: bool
+    """False while it is too early to tell: it has logged nothing, and shows no problem."""
+    trouble: Trouble | None = None
+
+
+def look(cluster: Cluster, spec: Spec) -> Archiving:
+    """Return the state of a deployment's archiver.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    try:
+        newest = archiver_pod(cluster, spec)
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return Archiving(is_known=True)
+    if newest is None:
+        trouble = _not_created(cluster, spec)
+        return Archiving(is_known=trouble is not None, trouble=trouble)
+    log = kubernetes_pod.log(cluster, newest, archive.COMPONENT)
+    return judge(spec, newest, log, cluster.commands)
+
+
+def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
+    """Return why the Deployment cannot create its pod, such as a missing ServiceAccount."""
+    deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
+    for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
+        if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
+            why, do = condition.get("message", ""), "fix the quota or policy that refuses it"
+            if "serviceaccount" in why.lower():
+                do = f"create the ServiceAccount {spec.archive.service_account}, with its role"
+            return Trouble("archive", "the archiver's pod cannot be created", why, do)
+    return None
+
+
+def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
+    """Return an archiver's state, given its pod and the end of its log."""
+    pod_troubles = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
+    if pod_troubles:
+        first = pod_troubles[0]
+        if "secret" in first.why.lower():
+            names = (
+                spec.archive.ca_secret,
+                spec.archive.key_secret,
+                spec.archive.secret,
+                spec.access.password_secret,
+            )
+            named = [name for name in names if name and f'"{name}"' in first.why]
+            name = named[0] if named else spec.archive.secret or spec.access.password_secret
+            first = replace(first, do=f"create the Secret {name}, with its keys")
+        return Archiving(is_known=True, trouble=first)
+    failures = list(BEHIND.finditer(log))
+    if not failures or UP_TO_DATE in log[failures[-1].end() :]:
+        return Archiving(is_known=bool(log))
+    logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
+    do = f"correct archive.store, or the Secret that archive.secret names; {logs}"
+    trouble = Trouble("archive", failures[-1]["what"], failures[-1]["why"], do)
+    return Archiving(is_known=True, trouble=trouble)
+
+
+def wait_for_image(cluster: Cluster, spec: Spec) -> None:
+    """Wait until the archiver's image is pulled. Give up silently after `SECONDS`.
+
+    Raises:
+        ClusterError: `cluster.not_serving`: the image cannot be pulled.
+    """
+    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    while time.monotonic() < deadline:
+        try:
+            pod = archiver_pod(cluster, spec) or {}
+        except ClusterError as error:
+            if error.code != "cluster.forbidden":
+                raise
+            return
+        for status in (pod.get("status") or {}).get("containerStatuses") or ():
+            if pod["spec"]["containers"][0]["image"] != spec.tools.image:
+                continue  # the pod of an earlier attempt
+            cause = stopped_archiver(DeploymentState(archiver=pod), cluster.commands)
+            if cause and cause.about.startswith("image"):
+                raise ClusterError(
+                    "cluster.not_serving",
+                    f"the server was not created: {cause.what}",
+                    why=f"a new server asks the archiver for its data first; {cause.why}",
+                    do=f"{cause.do}; then apply again",
+                )
+            if cause or status.get("imageID"):
+                return
+        pause.wait(LOOK_SECONDS)
+
+
+def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
+    """Return a problem of the archiver that persists for `SECONDS`; None if there is none.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    while True:
+        state = look(cluster, spec)
+        is_healthy = state.is_known and state.trouble is None
+        if is_healthy or time.monotonic() > deadline:
+            return state.trouble
+        pause.wait(LOOK_SECONDS)
+
+
+def start_first_proof(cluster: Cluster, spec: Spec) -> str:
+    """Run the test restore's CronJob now if it has never run. Return a note, or an empty string.
+
+    The archiver's image has no server to test with, and missing permissions should show now rather
+    than at the first nightly run.
+    """
+    try:
+        cron_job = cluster.get(Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace))
+        if cron_job is None or (cron_job.get("status") or {}).get("lastScheduleTime"):
+            return ""
+        job = archive.first_proof(cron_job)
+        if cluster.get(ref_of(job)) is not None:
+            return ""
+        cluster.apply(job)
+    except ClusterError as error:
+        prove = cluster.commands.sturdis("archive prove")
+        return f"the first test restore was not started: {error.what}; {prove}    runs one"
+    return f"the first test restore of the archive runs within a minute, as {ref_of(job)}"

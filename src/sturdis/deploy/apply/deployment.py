@@ -1,0 +1,547 @@
+"""One deployment in a cluster: its state, dry runs, and changes."""
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from sturdis.access.kubernetes import errors, logins, owners, streams
+from sturdis.access.kubernetes.api import Cluster, is_gone
+from sturdis.access.kubernetes.pod import nodes_of_servers
+from sturdis.access.kubernetes.progress import REVISION as REVISION_LABEL
+from sturdis.access.kubernetes.progress import Progress, TroubleTimer, is_observed
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.watch import DeploymentWatch
+from sturdis.deploy.apply import archiver as archiver_state
+from sturdis.deploy.apply import facts, rewrite, running_server, takeover, topology
+from sturdis.deploy.apply.facts import Facts, Persistence
+from sturdis.deploy.apply.hand_over import Group
+from sturdis.deploy.apply.passwords import NewSecret
+from sturdis.deploy.apply.plan import Action, Step
+from sturdis.deploy.apply.proxy import proxy_troubles
+from sturdis.deploy.apply.takeover import OURS, SETTING
+from sturdis.errors import ClusterError, suppress_codes
+from sturdis.model import liveness, servers
+from sturdis.model import spec as specs
+from sturdis.model.facts import Login, Unseen
+from sturdis.model.manifests import (
+    CLAIM,
+    CONFIG_MAP,
+    CRON_JOB,
+    DAEMON_SET,
+    DEPLOYMENT,
+    NAMESPACE,
+    NETWORK_POLICY,
+    POD,
+    REVISION,
+    SECRET,
+    SERVICE,
+    STATEFUL_SET,
+    STORAGE_CLASS,
+    Manifest,
+    Ref,
+    class_of,
+    is_ready,
+    ready_pods,
+    ref_of,
+)
+from sturdis.model.render import dashboard, hand_over, metadata, objects, pod_scripts, workload
+from sturdis.model.render import watch as render_watch
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, Server
+from sturdis.model.spec import Spec
+
+SECONDS = 10.0
+"""Longest wait for the server's answer."""
+
+SCRIPT = rf"""{takeover.LOGIN_WITH_INPUT}
+"$cli" INFO persistence 2>&1
+"$cli" INFO server 2>&1
+for name in dir databases {" ".join(OURS)}; do
+  echo "{SETTING}$name:$("$cli" CONFIG GET $name 2>/dev/null | sed -n 2p)"
+done
+"""
+"""A script that prints a server's persistence state and file settings."""
+
+ENDED = ("Succeeded", "Failed")
+
+
+def ask_persistence(
+    cluster: Cluster, spec: Spec, pod: Manifest | None, live: Mapping[Ref, Manifest | None]
+) -> Persistence | Unseen | None:
+    """Read the AOF state of a server that Sturdis did not deploy; None if there is no such one.
+
+    Raises:
+        ClusterError: The cluster does not answer.
+    """
+    container = takeover.asked(live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)), pod)
+    if container is None:
+        return None
+    ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
+    try:
+        password = running_server.secret_password(cluster, spec)
+        result = streams.run_program(
+            cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS, line=password
+        )
+    except ClusterError as error:
+        return errors.because(error)
+    return takeover.parse((result.out or result.err).decode(errors="replace"))
+
+
+def pods_of_services(
+    cluster: Cluster, spec: Spec, live: Mapping[Ref, Manifest | None]
+) -> dict[Ref, tuple[str, ...] | Unseen]:
+    """For each Service that Sturdis did not create, return the other pods that it selects.
+
+    Raises:
+        ClusterError: The cluster does not answer.
+    """
+    return {
+        ref: _selected(cluster, spec, service["spec"]["selector"])
+        for ref, service in live.items()
+        if service and ref.kind == SERVICE and service["spec"].get("selector")
+        if not owners.is_ours(service)
+    }
+
+
+def _selected(
+    cluster: Cluster, spec: Spec, selector: Mapping[str, str]
+) -> tuple[str, ...] | Unseen:
+    try:
+        pods = cluster.list(POD, spec.namespace, labels=selector)
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return errors.because(error)
+    alive = (pod for pod in pods if (pod.get("status") or {}).get("phase") not in ENDED)
+    names = (str(item["metadata"]["name"]) for item in alive)
+    return tuple(name for name in names if name != metadata.pod_name(spec))
+
+
+GONE_SECONDS = 60.0
+"""Longest wait for a deleted object to disappear: the garbage collector orphans its pod first."""
+
+SLICE_SECONDS = 1.0
+"""The polling interval while waiting for a workload or a deletion."""
+
+VERSION = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --version")
+"""The command that prints the version. Valkey is tried first: it also ships `redis-server`."""
+
+VERSION_SECONDS = 10.0
+"""Timeout of the version command."""
+
+AVAILABLE_SECONDS = 180.0
+"""Longest wait for the first pod of a Deployment, whose image may have to be pulled."""
+
+ANYWHERE = "default"
+"""A namespace that every cluster has, for dry runs before the deployment's own exists."""
+
+
+class Deployment:
+    """A deployment, and the cluster it is applied to."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        secret: NewSecret | None = None,
+        *,
+        proxy_seconds: float | None = None,
+        waiting: Callable[[Progress], None] = lambda _progress: None,
+    ) -> None:
+        self.cluster = cluster
+        self.spec = spec
+        self._secret = secret
+        self._proxy_seconds = proxy_seconds
+        """Longest wait for the proxy. None or 0: the default, since later steps need the proxy."""
+        self._waiting = waiting
+        self._group = Group(cluster, spec)
+        secrets = [secret.manifest(spec)] if secret else []
+        rendered = list(objects.deployment(spec).values())
+        namespaces = [item for item in rendered if item["kind"] == NAMESPACE.kind]
+        rest = [item for item in rendered if item["kind"] != NAMESPACE.kind]
+        self.objects = (*namespaces, *secrets, *rest)
+        """The manifests, in the order in which they are applied."""
+
+    def version(self) -> tuple[int, int]:
+        """Return the release of the API server.
+
+        Raises:
+            ClusterError: It does not answer.
+        """
+        return self.cluster.version()
+
+    def look(self) -> Facts:
+        """Return the deployment as it is in the cluster.
+
+        Raises:
+            ClusterError: It may not be read, or the cluster does not answer.
+        """
+        cluster, spec = self.cluster, self.spec
+        refs = [ref_of(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
+        kinds = {ref.kind for ref in refs}
+        unserved = frozenset(kind for kind in kinds if not cluster.serves(kind))
+        pod = self._pod()
+        live = {ref: cluster.get(ref) for ref in refs if ref.kind not in unserved}
+        claim = cluster.get(Ref(CLAIM, metadata.claim_name(spec), spec.namespace))
+        return Facts(
+            commands=cluster.commands,
+            namespace=self._get_if_allowed(Ref(NAMESPACE, spec.namespace)),
+            live=live,
+            unserved=unserved,
+            pod=pod,
+            claim=claim,
+            storage_class=self._storage_class(claim),
+            secret_keys=(
+                frozenset(self._secret.passwords)
+                if self._secret
+                else self._keys_of(spec.access.password_secret)
+            ),
+            watch_secret_keys=self._keys_of(spec.monitoring.watch.secret),
+            page_secret_keys=self._keys_of(spec.monitoring.board.password_secret),
+            applications=self._applications(),
+            server=self._server(pod),
+            persistence=ask_persistence(cluster, spec, pod, live),
+            service_pods=pods_of_services(cluster, spec, live),
+            logins=self._unknown_logins(pod),
+        )
+
+    def with_topology(self, found: Facts) -> Facts:
+        """Add the facts that a restart or a change of topology needs, and leftover objects.
+
+        Raises:
+            ClusterError: The cluster does not answer.
+        """
+        spec = self.spec
+        live = found.stateful_set(spec)
+        if found.claim is not None:
+            found = replace(found, open_transaction=rewrite.look(self.cluster, found.pod))
+        if found.claim is not None or found.pod is not None:
+            found = replace(found, running=running_server.ask(self.cluster, spec, found))
+        if found.claim is not None and takeover.is_pending(spec, found):
+            applies = running_server.applies_fs_group(self.cluster, found.claim)
+            found = replace(found, applies_fs_group=applies)
+        if live is None:
+            return found
+        watcher = (
+            Ref(kind, render_watch.name(spec), spec.namespace)
+            for kind in (NETWORK_POLICY, DEPLOYMENT)
+        )
+        optional = (*topology.group_refs(spec), *watcher, *self._config_maps_of_full_profile())
+        unwanted = (ref for ref in optional if ref not in found.live)
+        found = replace(found, leftovers=self._existing(unwanted))
+        if hand_over.has_sentinels(live):
+            nodes = nodes_of_servers(self.cluster, spec)
+            found = replace(found, members=self._group.look(), nodes=nodes)
+        if not topology.is_changed(spec, found):
+            return found
+        names = (metadata.claim_name(spec, number) for number in range(1, metadata.SERVERS))
+        archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
+        return replace(
+            found,
+            earlier_claims=tuple(
+                self._existing(Ref(CLAIM, name, spec.namespace) for name in names)
+            ),
+            has_archiver=bool(self._existing([archiver])),
+        )
+
+    def _config_maps_of_full_profile(self) -> Iterator[Ref]:
+        """Yield the ConfigMaps that a change to the plain profile leaves unused."""
+        spec = self.spec
+        if not metadata.is_plain(spec):
+            return
+        yield Ref(CONFIG_MAP, dashboard.name(spec), spec.namespace)
+        # `apply` never removes a backup, and the proof of an archive mounts the scripts.
+        if not self._existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
+            yield Ref(CONFIG_MAP, workload.name(spec), spec.namespace)
+
+    def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
+        """Return those of the objects that exist and may be read."""
+        return {
+            ref: manifest for ref in refs if isinstance(manifest := self._get_if_allowed(ref), dict)
+        }
+
+    def _pod(self) -> Manifest | None:
+        """Return the server's pod.
+
+        Among several, prefer one that is not ready: it blocks rollouts.
+        """
+        pods = map(self.cluster.get, self._pods())
+        existing = [pod for pod in pods if pod is not None]
+        return next(
+            (pod for pod in existing if not is_ready(pod)), existing[0] if existing else None
+        )
+
+    def _pods(self) -> Iterator[Ref]:
+        for number in metadata.pod_numbers(self.spec):
+            yield Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace)
+
+    def _storage_class(self, claim: Manifest | None) -> Manifest | Unseen | None:
+        name = specs.storage_class(self.spec) or class_of(claim)
+        if not name:
+            return Unseen("the cluster chooses the class of a new claim")
+        return self._get_if_allowed(Ref(STORAGE_CLASS, name))
+
+    def _unknown_logins(self, pod: Manifest | None) -> Sequence[Login]:
+        """Return the Secret's passwords that a running server or sentinel does not accept yet.
+
+        With replicas this matters even while a pod is down: its peers must accept it when it
+        restarts.
+        """
+        is_up = pod is not None and (is_ready(pod) or metadata.is_replicated(self.spec))
+        if self._secret is not None or not is_up:
+            return ()
+        return tuple(
+            dict.fromkeys(login for _endpoint, new in self._missing_logins() for login in new)
+        )
+
+    def _missing_logins(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
+        """Yield the pod, container, port and missing passwords of each server and sentinel."""
+        containers = {objects.CONTAINER: REDIS_PORT}
+        if metadata.is_replicated(self.spec):
+            containers[workload.SENTINEL] = SENTINEL_PORT
+        for pod in self._pods():
+            for container, port in containers.items():
+                missing = logins.unknown(self.cluster, self.spec, pod, container, port)
+                if not isinstance(missing, Unseen):
+                    yield (pod, container, port), missing
+
+    def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
+        """Return the template that a pod was created from, which its StatefulSet's revision keeps.
+
+        Raises:
+            ClusterError: The cluster does not answer.
+        """
+        name = (pod["metadata"].get("labels") or {}).get(REVISION_LABEL)
+        revision = self._get_if_allowed(Ref(REVISION, name, self.spec.namespace)) if name else None
+        if not isinstance(revision, dict):
+            return revision
+        template: Manifest | None = ((revision.get("data") or {}).get("spec") or {}).get("template")
+        return template
+
+    def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
+        """Return those of the rights that the user does not have.
+
+        Raises:
+            ClusterError: The cluster does not answer.
+        """
+        return self.cluster.missing(rights)
+
+    def tried(self, step: Step, *, has_namespace: bool) -> Manifest:
+        """Dry-run a step, and return the object as the API server would store it.
+
+        Args:
+            step: Of the actions `CREATE`, `CHANGE` or `RECREATE`.
+            has_namespace: Whether its namespace exists.
+
+        Raises:
+            ClusterError: It would be refused.
+        """
+        manifest = step.manifest or {}
+        if not has_namespace and step.ref.kind.namespaced:
+            return self.cluster.trial(manifest, ANYWHERE)
+        if step.action is Action.RECREATE:
+            return self.cluster.trial(manifest)
+        return self.cluster.apply(manifest, dry_run=True, force=step.force)
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return the API server's admission warnings since the last call."""
+        return self.cluster.take_warnings()
+
+    def apply(self, manifest: Manifest, *, force: bool) -> None:
+        """Apply an object; doing it twice changes nothing.
+
+        Raises:
+            ClusterError: It is refused.
+        """
+        self.cluster.apply(manifest, force=force)
+
+    def admit(self, new: Sequence[Login]) -> None:
+        """Add passwords to the running servers' ACL users. Their old passwords stay valid.
+
+        Raises:
+            ClusterError: The server does not take them.
+        """
+        for (pod, container, port), unknown in self._missing_logins():
+            if to_add := [login for login in unknown if login in new]:
+                logins.learn(self.cluster, pod, container, to_add, port)
+        sturdis_login = next((login for login in new if login.user == STURDIS.name), None)
+        if sturdis_login is not None and metadata.is_replicated(self.spec):
+            for pod in self._pods():
+                logins.renew(self.cluster, pod, workload.SENTINEL, sturdis_login)
+
+    def rewrite(self, pod: Ref) -> None:
+        """Have a server rewrite its append-only file.
+
+        Raises:
+            ClusterError: It did not.
+        """
+        rewrite.rewrite(self.cluster, pod)
+
+    def hand_over(self) -> None:
+        """Make the first of several servers master, and suspend failover.
+
+        Raises:
+            ClusterError: `cluster.not_serving`: that did not succeed in time.
+        """
+        self._group.hand_over()
+
+    def resume_failover(self) -> None:
+        """Let the sentinels fail over again, if a hand-over has suspended that.
+
+        Raises:
+            ClusterError: A pod refuses.
+        """
+        self._group.resume_failover()
+
+    def wait_available(self, ref: Ref, *, on_every_node: bool = True) -> None:
+        """Wait until a workload has the pods that the next step needs.
+
+        A Deployment needs one ready pod, and a DaemonSet one per node if `on_every_node` is set. A
+        StatefulSet needs all pods, at least one of them updated. The archiver only needs its image.
+
+        Raises:
+            ClusterError: `cluster.not_serving`: it does not have them in time.
+        """
+        if ref == Ref(DEPLOYMENT, pod_scripts.archive_name(self.spec), self.spec.namespace):
+            archiver_state.wait_for_image(self.cluster, self.spec)
+            return
+        is_proxy = ref.kind != STATEFUL_SET
+        if is_proxy:
+            seconds = self._proxy_seconds or AVAILABLE_SECONDS
+        else:
+            seconds = AVAILABLE_SECONDS + liveness.start_budget(specs.maxmemory(self.spec))
+        # Polled, since roles written for earlier releases may not watch Deployments.
+        start, pause, timer = time.monotonic(), threading.Event(), TroubleTimer()
+        while True:
+            live = self.cluster.get(ref)
+            lacking = _lacking(live, on_every_node=on_every_node)
+            if not lacking:
+                return
+            problems = proxy_troubles(self.cluster, self.spec, live) if is_proxy else ()
+            elapsed, stage = time.monotonic() - start, f"{ref} {lacking}"
+            if elapsed > seconds:
+                raise Progress(elapsed, "no cause was seen", problems).overdue(
+                    "cluster.not_serving",
+                    f"{stage} after {seconds:g} s",
+                    self.cluster.commands.kubectl("get", "pods,events"),
+                )
+            self._waiting(Progress(elapsed, stage, timer.lasting(problems, elapsed)))
+            pause.wait(SLICE_SECONDS)
+
+    def merge(self, ref: Ref, changes: Manifest) -> None:
+        """Merge changes into an object.
+
+        Raises:
+            ClusterError: It is refused, or not there.
+        """
+        self.cluster.patch(ref, changes)
+
+    def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
+        """Delete the object with that uid and wait until it is gone; it may be gone already.
+
+        Args:
+            ref: The object.
+            uid: A newer object of the same name is left alone.
+            orphan: Keep the objects that it owns.
+
+        Raises:
+            ClusterError: It is refused, or is still there after a minute.
+        """
+        try:
+            self.cluster.delete(ref, orphan=orphan, uid=uid)
+        except ClusterError as error:
+            # The StatefulSet may have replaced its pod meanwhile, which is what was wanted.
+            if error.code != "cluster.conflict" or ref.kind != POD or self._is_there(ref, uid):
+                raise
+        if ref.kind != POD:  # the StatefulSet creates the next pod when this one has ended
+            _wait_until_gone(self.cluster, ref, uid)
+
+    def scenes(self, seconds: float) -> Iterator[DeploymentState]:
+        """Yield the deployment's state at every change, and each second, for `seconds`.
+
+        Raises:
+            ClusterError: It may not be watched, or the connection broke.
+        """
+        return DeploymentWatch(self.cluster, self.spec, seconds).scenes()
+
+    def _is_there(self, ref: Ref, uid: str) -> bool:
+        live = self.cluster.get(ref)
+        return live is not None and live["metadata"]["uid"] == uid
+
+    def _get_if_allowed(self, ref: Ref) -> Manifest | Unseen | None:
+        try:
+            return self.cluster.get(ref)
+        except ClusterError as error:
+            if error.code != "cluster.forbidden":
+                raise
+            return Unseen(error.why)
+
+    def _server(self, pod: Manifest | None) -> Server | None:
+        """Ask the running server for its version, if the spec has another image."""
+        image = takeover.serving_image(pod)
+        container = None if pod is None else takeover.server_container(pod["spec"])
+        if image in {None, specs.engine_image(self.spec)} or container is None:
+            return None
+        ref = Ref(POD, metadata.pod_name(self.spec), self.spec.namespace)
+        try:
+            result = streams.run_program(
+                self.cluster, ref, container["name"], VERSION, seconds=VERSION_SECONDS
+            )
+        except ClusterError:  # the tag of its image will do
+            return None
+        return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
+
+    def _keys_of(self, name: str | None) -> frozenset[str] | Unseen | None:
+        """Return the non-empty keys of a Secret; None if it is missing or `name` is None."""
+        if name is None:
+            return None
+        secret = self._get_if_allowed(Ref(SECRET, name, self.spec.namespace))
+        if not isinstance(secret, dict):
+            return secret
+        return frozenset(key for key, value in (secret.get("data") or {}).items() if value)
+
+    def _applications(self) -> frozenset[str]:
+        with suppress_codes("cluster.forbidden"):
+            if self.cluster.serves(facts.APPLICATION):
+                applications = self.cluster.list(facts.APPLICATION)
+                return frozenset(item["metadata"]["name"] for item in applications)
+        return frozenset()
+
+
+def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
+    """Return why a workload is not available, as text to follow its name; empty if it is."""
+    if workload is None or not is_observed(workload):
+        return "has no pod"
+    if workload["kind"] == STATEFUL_SET.kind:
+        status = workload["status"]
+        is_steady = status.get("availableReplicas") == workload["spec"]["replicas"]
+        return "" if is_steady and status.get("updatedReplicas") else "has no new pod that is ready"
+    ready, wanted = ready_pods(workload)
+    if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < wanted:
+        return f"is ready on only {ready} of {wanted} nodes"
+    return "" if ready else "has no pod that is ready"
+
+
+def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
+    """Wait until an object is gone.
+
+    Raises:
+        ClusterError: `cluster.lost`: it still exists after a minute.
+    """
+    deadline = time.monotonic() + GONE_SECONDS
+    while time.monotonic() < deadline:
+        live = cluster.get(ref)
+        if live is None or live["metadata"]["uid"] != uid:
+            return
+        # Watch only briefly, then check again: a watch misses a deletion that preceded it.
+        changes = cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=SLICE_SECONDS)
+        if any(item["metadata"]["uid"] != uid or is_gone(item) for item in changes):
+            return
+    raise ClusterError(
+        "cluster.lost",
+        f"{ref} was deleted and still exists after {GONE_SECONDS:.0f} s",
+        why="a finalizer blocks it, or the garbage collector does not run",
+        do=f"{cluster.commands.kubectl('get', str(ref), '-o', 'yaml')}    shows its finalizers",
+    )

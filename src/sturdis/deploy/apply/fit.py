@@ -1,0 +1,227 @@
+"""Whether the spec's pod could serve the running server's data and clients.
+
+It must be able to write the files, hold the data in memory, and accept the clients' password.
+"""
+
+import math
+from collections.abc import Iterator
+
+from sturdis.deploy.apply import takeover
+from sturdis.deploy.apply.facts import DataFile, Facts, RunningServer
+from sturdis.errors import ClusterError
+from sturdis.model import spec as specs
+from sturdis.model.facts import Unseen
+from sturdis.model.render import metadata
+from sturdis.model.render.workload import USER
+from sturdis.model.spec import Spec
+from sturdis.text import units
+
+MOST_USED = 0.9
+"""The share of the new maxmemory that the data may take. The application needs the rest."""
+
+ADVISED_USED = 0.7
+"""The share that it takes with the advised limit, which is below the alert at 80%."""
+
+LIMIT_STEP = 64 << 20
+
+_READ_WRITE, _READ_WRITE_SEARCH = 0o6, 0o7
+
+
+def objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield why the spec's pod would not start, or would refuse the clients."""
+    server = facts.running
+    if isinstance(server, RunningServer):
+        yield from _wrong_password(spec, facts, server)
+        yield from _too_little_memory(spec, server)
+        yield from _unwritable_files(spec, facts, server)
+
+
+def unchecked(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield what the next pod depends on, but could not be checked."""
+    server = facts.running
+    if server is None:
+        return
+    is_takeover = takeover.is_pending(spec, facts)
+    used_memory = server if isinstance(server, Unseen) else server.used_memory
+    if isinstance(used_memory, Unseen) and (is_takeover or _lowers_limit(spec, facts)):
+        maxmemory = units.human_bytes(specs.maxmemory(spec))
+        yield f"could not check that the data fits into maxmemory {maxmemory}: {used_memory.reason}"
+    if not is_takeover:
+        return
+    if isinstance(server, Unseen):
+        yield f"could not check the server's password and file permissions: {server.reason}"
+        return
+    if spec.access.password_secret and server.accepts_secret is None:
+        yield f"could not check that the server accepts the password of {_secret(spec)}"
+    if reason := _doubt_about_files(facts, server):
+        yield f"could not check that user {USER} will be able to write the data files: {reason}"
+
+
+def _doubt_about_files(facts: Facts, server: RunningServer) -> str:
+    if facts.applies_fs_group is True:
+        return ""
+    if not server.files:
+        return "they could not be listed"
+    if server.user == USER and all(map(_is_writable, server.files)):
+        return ""
+    if isinstance(facts.applies_fs_group, Unseen):
+        return f"that depends on the volume's support for fsGroup: {facts.applies_fs_group.reason}"
+    return (
+        "the volume ignores fsGroup, and the running server creates new files as another user "
+        "at each AOF rewrite. Run this again just before the pod is replaced"
+    )
+
+
+def _lowers_limit(spec: Spec, facts: Facts) -> bool:
+    live = facts.stateful_set(spec)
+    container = takeover.server_container(live["spec"]["template"]["spec"]) if live else None
+    limit = (((container or {}).get("resources") or {}).get("limits") or {}).get("memory")
+    return limit is not None and specs.memory_limit(spec) < units.parse_bytes(limit)
+
+
+def _secret(spec: Spec) -> str:
+    return f"Secret {spec.access.password_secret}"
+
+
+def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator[ClusterError]:
+    what = f"the new server would not accept the clients of statefulset/{spec.name}"
+    if spec.access.password_secret and server.needs_password is False:
+        yield ClusterError(
+            "cluster.secret",
+            what,
+            why=f"the running server has no password, and the spec sets one: {_secret(spec)}",
+            do="remove access.passwordSecret for the takeover. Add it once all clients send the "
+            "password",
+        )
+    elif spec.access.password_secret and server.accepts_secret is False:
+        yield ClusterError(
+            "cluster.secret",
+            what,
+            why=f"the running server refuses the password in {_secret(spec)}",
+            do=store_password_advice(facts, spec.access.password_secret, exists=True),
+        )
+    elif _drops_password(spec, server):
+        yield ClusterError(
+            "cluster.secret",
+            f"the takeover would remove the password of statefulset/{spec.name}",
+            why="the running server requires a password, and the spec has none",
+            do=f"set access.passwordSecret to a Secret whose key {metadata.PASSWORD_KEY} holds it. "
+            "To remove the password on purpose, set access.open: true",
+        )
+
+
+def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
+    """Return how to put the running server's password into a Secret, without showing it."""
+    kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
+    print_it = 'printf %s "${REDISCLI_AUTH:?}"'
+    if exists:
+        patch = kubectl("patch", "secret", secret, "--patch-file", "/dev/stdin")
+        command = f"""echo "data: {{{key}: $({print_it} | base64 | tr -d '\\n')}}" | {patch}"""
+    else:
+        create = kubectl("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
+        command = f"{print_it} | {create}"
+    return f"set REDISCLI_AUTH to the password that clients use, and run:\n{command}"
+
+
+def _drops_password(spec: Spec, server: RunningServer) -> bool:
+    return bool(server.needs_password) and not (spec.access.password_secret or spec.access.open)
+
+
+def _excess_memory(spec: Spec, server: RunningServer) -> int:
+    """Return the size of the data if the spec leaves too little room for it; otherwise 0."""
+    maxmemory = specs.maxmemory(spec)
+    if isinstance(server.used_memory, Unseen) or server.used_memory <= MOST_USED * maxmemory:
+        return 0
+    # A server that is already full must not block a change that gives it as much room, or more.
+    if server.policy == "noeviction" and 0 < server.maxmemory <= maxmemory:
+        return 0
+    return server.used_memory
+
+
+def _too_little_memory(spec: Spec, server: RunningServer) -> Iterator[ClusterError]:
+    if not (used := _excess_memory(spec, server)):
+        return
+    limit = units.human_bytes(specs.memory_limit(spec))
+    maxmemory = units.human_bytes(specs.maxmemory(spec))
+    if used > specs.memory_limit(spec):
+        effect = "The new server would be killed while it loads the data"
+    elif used >= specs.maxmemory(spec):
+        effect = "The new server would refuse every new job"
+    else:
+        effect = f"The new server would be over {MOST_USED:.0%} full, and soon refuse new jobs"
+    yield ClusterError(
+        "cluster.memory",
+        f"the data of statefulset/{spec.name} does not fit into the spec's memory",
+        why=f"Redis uses {units.human_bytes(used)}. The spec has memory.limit {limit} and "
+        f"maxmemory {maxmemory}. {effect}",
+        do=f"set {_memory_line(spec, used)} in the spec, or delete data first",
+    )
+
+
+def _advised_limit(spec: Spec, used: int) -> int:
+    needed = used / ADVISED_USED / (specs.MAXMEMORY_PERCENT / 100)
+    return max(specs.memory_limit(spec), math.ceil(needed / LIMIT_STEP) * LIMIT_STEP)
+
+
+def advised_maxmemory(spec: Spec, facts: Facts) -> int:
+    """Return the spec's maxmemory once any advice about its memory has been followed."""
+    if isinstance(facts.running, RunningServer) and (used := _excess_memory(spec, facts.running)):
+        return _advised_limit(spec, used) * specs.MAXMEMORY_PERCENT // 100
+    return specs.maxmemory(spec)
+
+
+def _memory_line(spec: Spec, used: int) -> str:
+    limit = _advised_limit(spec, used)
+    default_maxmemory = "" if spec.memory.maxmemory is None else ", maxmemory: null"
+    return f"memory: {{limit: {units.canonical_bytes(limit)}{default_maxmemory}}}"
+
+
+def _is_writable(file: DataFile) -> bool:
+    if file.owner == USER:
+        permissions = file.mode >> 6
+    elif file.group == USER:
+        permissions = file.mode >> 3
+    else:
+        permissions = file.mode
+    is_directory = not file.path.rpartition("/")[0].endswith("/appendonlydir")
+    needed = _READ_WRITE_SEARCH if is_directory else _READ_WRITE
+    return permissions & needed == needed
+
+
+def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterator[ClusterError]:
+    unwritable = [file for file in server.files if not _is_writable(file)]
+    if facts.applies_fs_group is not False or not unwritable or facts.pod is None:
+        return
+    container = takeover.server_container(facts.pod["spec"]) or {}
+    folder, first = server.files[0].path, unwritable[0]
+    if server.user == 0:
+        change = ["chown", "-R", f"{USER}:{USER}", folder]
+    else:  # only root can give files away
+        change = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
+    inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
+    yield takeover.refused(
+        spec,
+        f"the new server runs as user {USER}, and could not write {first.path} (owner "
+        f"{first.owner}:{first.group}, mode {first.mode:o}). The volume ignores fsGroup, so "
+        "Kubernetes would not change that",
+        f"{facts.commands.kubectl(*inside, *change)}    then run this again",
+    )
+
+
+def _topmost(files: list[DataFile]) -> list[str]:
+    """Return the paths that are not inside another of them."""
+    paths = [file.path for file in files]
+    return [path for path in paths if not any(path.startswith(f"{other}/") for other in paths)]
+
+
+def matching_lines(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield the lines that make the spec's memory and password match the running server."""
+    server = facts.running
+    if not isinstance(server, RunningServer):
+        return
+    if used := _excess_memory(spec, server):
+        yield _memory_line(spec, used)
+    if spec.access.password_secret and server.needs_password is False:
+        yield "access: {open: true}"
+    elif _drops_password(spec, server):
+        yield f"access: {{passwordSecret: {metadata.secret_name(spec)}}}"

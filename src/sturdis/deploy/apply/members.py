@@ -1,0 +1,196 @@
+"""The pods of a deployment with sentinels, and the next move that makes the first one master.
+
+Each move is decided from what the pods report now, so an interrupted hand-over is simply repeated.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from sturdis.model.render.hand_over import PREFERRED, SUSPENDED_DOWN_AFTER
+from sturdis.model.render.sentinel_conf import QUORUM
+
+SECTION = "--- "
+"""The prefix of a section heading in the output of `hand_over.REPORT`."""
+
+
+@dataclass(frozen=True)
+class SentinelState:
+    """What the sentinel of a pod reports."""
+
+    master: str
+    """The address of the master that it names."""
+    is_failing_over: bool = False
+    is_suspended: bool = False
+    preferred: frozenset[str] = frozenset()
+    """Addresses of the replicas that it knows to have the priority `PREFERRED`."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """One pod, as its server and its sentinel report it."""
+
+    name: str
+    role: str = ""
+    """`master` or `slave`; empty: the server does not answer."""
+    address: str = ""
+    """The IP address of the pod's Service; empty if unknown."""
+    is_alone: bool = False
+    """Whether the pod still runs as a single server, without a sentinel."""
+    follows: str = ""
+    """The address of its master if the replication link is up; otherwise empty."""
+    is_preferred: bool = False
+    is_marked: bool = False
+    """Whether the pod's volume has the marker file that allows scaling in to a single server."""
+    sentinel: SentinelState | None = None
+    """The state of the pod's sentinel; None if it does not answer."""
+    trouble: str = ""
+    """Why the pod could not be asked."""
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the pod's sentinel answers, and has automatic failover suspended."""
+        return self.sentinel is not None and self.sentinel.is_suspended
+
+
+def parse(name: str, report: str) -> Member:
+    """Return the member that printed `report`: the output of `hand_over.REPORT`."""
+    sections: dict[str, list[str]] = {}
+    lines: list[str] = []
+    for line in report.splitlines():
+        if line.startswith(SECTION):
+            lines = sections[line.removeprefix(SECTION)] = []
+        else:
+            lines.append(line)
+    info = dict(line.split(":", 1) for line in sections.get("info", ()) if ":" in line)
+    config = dict(_pairs(sections.get("config", ())))
+    return Member(
+        name,
+        role=info.get("role", ""),
+        address=config.get("replica-announce-ip", ""),
+        is_alone=config.get("replica-announce-ip") == "",
+        follows=info.get("master_host", "") if info.get("master_link_status") == "up" else "",
+        is_preferred=config.get("replica-priority") == str(PREFERRED),
+        is_marked="marked" in sections,
+        sentinel=_sentinel(dict(_pairs(sections.get("master", ()))), sections.get("replicas", ())),
+    )
+
+
+def _pairs(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
+    return zip(lines[::2], lines[1::2], strict=False)
+
+
+def _sentinel(master: Mapping[str, str], replicas: Sequence[str]) -> SentinelState | None:
+    if "ip" not in master:
+        return None
+    preferred, address = set(), ""
+    for key, value in _pairs(replicas):
+        if key == "ip":
+            address = value
+        elif key in {"slave-priority", "replica-priority"} and value == str(PREFERRED):
+            preferred.add(address)
+    return SentinelState(
+        master["ip"],
+        is_failing_over="failover_in_progress" in master.get("flags", ""),
+        is_suspended=master.get("down-after-milliseconds") == str(SUSPENDED_DOWN_AFTER),
+        preferred=frozenset(preferred),
+    )
+
+
+class Verb(Enum):
+    """What a hand-over does next."""
+
+    BLOCKED = "blocked"
+    """No step is possible, and waiting may not help."""
+    WAIT = "wait"
+    PREFER = "prefer"
+    SWITCH = "switch"
+    ANNOUNCE = "announce"
+    SUSPEND = "suspend"
+    MARK = "mark"
+    DONE = "done"
+
+
+@dataclass(frozen=True)
+class Move:
+    """One move of a hand-over."""
+
+    verb: Verb
+    pods: tuple[str, ...] = ()
+    """The names of the pods to run it on."""
+    why: str = ""
+    """Why the hand-over is waiting or blocked."""
+
+
+def next_move(members: Sequence[Member]) -> Move:
+    """Return the next step towards making the first pod master and suspending failover."""
+    first = members[0]
+    if why := _obstacle(members):
+        return Move(Verb.BLOCKED, why=why)
+    if any(member.sentinel and member.sentinel.is_failing_over for member in members):
+        return Move(Verb.WAIT, why="a failover is in progress")
+    masters = [member for member in members if member.role == "master"]
+    if len(masters) != 1:
+        return Move(Verb.BLOCKED, why=f"{len(masters)} servers say that they are master")
+    if masters[0] is not first:
+        return _towards_switch(first, masters[0], members)
+    dissenting = [
+        member for member in members if member.sentinel and member.sentinel.master != first.address
+    ]
+    if dissenting:
+        return _towards_agreement(first, dissenting, members)
+    return _towards_end(members)
+
+
+def _towards_end(members: Sequence[Member]) -> Move:
+    """Return the move while the first member is master, and all sentinels name it."""
+    if active := tuple(
+        member.name for member in members if member.sentinel and not member.is_suspended
+    ):
+        return Move(Verb.SUSPEND, active)
+    if unmarked := tuple(
+        member.name for member in members if member.sentinel and not member.is_marked
+    ):
+        return Move(Verb.MARK, unmarked)
+    return Move(Verb.DONE)
+
+
+def _obstacle(members: Sequence[Member]) -> str:
+    first = members[0]
+    if not first.role:
+        return f"the server of {first.name} cannot be asked: {first.trouble or 'no reply'}"
+    if first.is_alone:  # the others may never have started
+        return "" if first.role == "master" else f"{first.name} is about to be replaced"
+    if first.sentinel is None:
+        return f"the sentinel of {first.name} does not answer"
+    if sum(member.sentinel is not None for member in members) < QUORUM:
+        return f"no sentinel answers but that of {first.name}: another server may be master"
+    return ""
+
+
+def _towards_switch(first: Member, master: Member, members: Sequence[Member]) -> Move:
+    if not first.follows or first.follows != master.address:
+        return Move(Verb.BLOCKED, why=f"{first.name} has no complete copy of {master.name}")
+    named = {member.sentinel.master for member in members if member.sentinel}
+    if master.sentinel is None or named != {master.address}:
+        return Move(Verb.WAIT, why=f"not all sentinels name {master.name} as master")
+    if not first.is_preferred:
+        return Move(Verb.PREFER, (first.name,))
+    if first.address not in master.sentinel.preferred:
+        return Move(Verb.WAIT, why=f"the sentinels do not prefer {first.name} yet")
+    return Move(Verb.SWITCH, (master.name,))
+
+
+def _towards_agreement(
+    first: Member, dissenting: Sequence[Member], members: Sequence[Member]
+) -> Move:
+    """Return the move while the first member is master, and some sentinels name another."""
+    if len(dissenting) == sum(member.sentinel is not None for member in members):
+        for member in dissenting:
+            # Only a former master that now replicates from the first pod is known to have no newer
+            # writes.
+            stepped_down = member.sentinel and member.sentinel.master == member.address
+            is_ready = member.sentinel and first.address in member.sentinel.preferred
+            if stepped_down and is_ready and member.follows == first.address:
+                return Move(Verb.ANNOUNCE, (member.name,))
+    return Move(Verb.WAIT, why=f"not all sentinels name {first.name} as master")

@@ -1,0 +1,54 @@
+"""Generates the passwords of a new deployment. An existing one keeps what it has.
+
+They are written into a Secret, and nowhere else. docs/decisions/clients.md#open-by-default.
+"""
+
+import secrets
+from base64 import b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.model.manifests import POD, SECRET, STATEFUL_SET, Manifest, Ref
+from sturdis.model.render import metadata
+from sturdis.model.render.redis_conf import OWNERS
+from sturdis.model.spec import Spec
+
+BYTES = 24
+"""Random bytes in a password. They are hex-encoded, so the password is safe in any URL."""
+
+
+@dataclass(frozen=True)
+class NewSecret:
+    """A Secret that a new deployment gets."""
+
+    name: str
+    passwords: Mapping[str, str] = field(repr=False)
+    """The passwords, by their key in the Secret."""
+
+    def manifest(self, spec: Spec) -> Manifest:
+        """Return the Secret's manifest."""
+        data = {key: b64encode(text.encode()).decode() for key, text in self.passwords.items()}
+        return SECRET.manifest(type="Opaque", metadata=metadata.meta(spec, self.name), data=data)
+
+
+def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
+    """Password-protect a new deployment. Return its spec, and the Secret to create or None.
+
+    A deployment that already runs without a password is left so, since its clients send none.
+
+    Raises:
+        ClusterError: It may not be looked at, or the cluster does not answer.
+    """
+    if spec.access.open or spec.access.password_secret:
+        return spec, None
+    pod = Ref(POD, metadata.pod_name(spec), spec.namespace)
+    if cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) or cluster.get(pod):
+        return spec, None
+    name = metadata.secret_name(spec)
+    closed = replace(spec, access=replace(spec.access, password_secret=name))
+    if cluster.get(Ref(SECRET, name, spec.namespace)):  # reuse the Secret of an earlier deployment
+        return closed, None
+    return closed, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})

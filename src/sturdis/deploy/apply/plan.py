@@ -1,0 +1,391 @@
+"""The steps of applying: decided from the cluster's state, confirmed, then executed."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Any, Protocol
+
+from sturdis.access.kubernetes import owners
+from sturdis.access.kubernetes.progress import is_current
+from sturdis.access.kubernetes.rights import Right
+from sturdis.deploy.apply.facts import Facts
+from sturdis.errors import ClusterError
+from sturdis.model import manifests
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Login, Unseen
+from sturdis.model.manifests import (
+    NAMESPACE,
+    POD,
+    SERVICE,
+    STATEFUL_SET,
+    Change,
+    Manifest,
+    Ref,
+    ref_of,
+)
+from sturdis.model.render import metadata
+from sturdis.model.render.narrowing import narrowing_warnings
+from sturdis.model.spec import Spec
+
+IMMUTABLE = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+"""Fields of a StatefulSet's spec that cannot be changed (Kubernetes API, StatefulSetSpec)."""
+
+
+FILLED_IN = {"podManagementPolicy": "OrderedReady"}
+"""Defaults that the API server fills in."""
+
+
+class Action(Enum):
+    """What is done to one object."""
+
+    CREATE = "create"
+    CHANGE = "change"
+    RECREATE = "re-create"
+    LABEL = "label"
+    GROW = "grow"
+    REPLACE = "replace"
+    REWRITE = "rewrite"
+    ADMIT = "admit"
+    HAND_OVER = "hand over"
+    RESUME = "resume"
+    AWAIT = "wait for"
+    REMOVE = "remove"
+    UNCHANGED = "unchanged"
+    KEEP = "keep"
+    SKIP = "skip"
+
+
+CHANGING = (
+    Action.CREATE, Action.CHANGE, Action.RECREATE, Action.LABEL, Action.GROW, Action.REPLACE,
+    Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE, Action.REWRITE,
+)  # fmt: skip
+
+MERGED = (Action.LABEL, Action.GROW)
+"""Actions that patch an object which a controller owns, such as a pod or a PVC."""
+
+DELETING = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
+"""Actions that begin by deleting their object."""
+
+TRIED = (Action.CREATE, Action.CHANGE, Action.RECREATE)
+"""Actions that a dry run can show in detail."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """One action on one object."""
+
+    action: Action
+    ref: Ref
+    manifest: Manifest | None = None
+    """What is applied, or merged into a pod or claim."""
+    uid: str | None = None
+    """The UID of the object to delete. A newer object of the same name is left alone."""
+    changes: Sequence[Change] = ()
+    note: str = ""
+    force: bool = False
+    """Take over fields that belong to others."""
+    logins: Sequence[Login] = ()
+    """The passwords to add to the running server's ACL users."""
+
+    @property
+    def is_change(self) -> bool:
+        """Whether it changes the cluster."""
+        return self.action in CHANGING
+
+
+@dataclass(frozen=True)
+class Plan:
+    """All steps, in their order."""
+
+    commands: Commands
+    """Builds the command lines that messages suggest for the deployment."""
+    steps: Sequence[Step]
+    warnings: Sequence[str] = ()
+    """Warnings about the plan, including those of the API server's admission control."""
+    downtime: str = ""
+    """A description of how long writes will pause; empty if no server or proxy restarts."""
+    unchecked: Sequence[str] = ()
+    """What the next pod depends on, but could not be checked. These are among the warnings."""
+
+    @property
+    def changing(self) -> Sequence[Step]:
+        """The steps that change the cluster."""
+        return [step for step in self.steps if step.is_change]
+
+    @property
+    def only_creates(self) -> bool:
+        """Whether no existing object is changed."""
+        return all(step.action is Action.CREATE for step in self.changing)
+
+
+def intend(
+    spec: Spec, objects: Sequence[Manifest], facts: Facts, *, adopt: bool
+) -> tuple[Step, ...]:
+    """Return what each object needs, as far as that is known without a dry run.
+
+    Only a dry run shows which changes a step `CHANGE` makes, if any.
+
+    Args:
+        spec: The deployment.
+        objects: Its objects, in the order in which they are applied.
+        facts: The state of the deployment, after `objections.refuse` has passed.
+        adopt: Whether to take over objects that others made.
+    """
+    label = label_step(spec, facts)
+    steps = tuple(_object_step(manifest, facts, adopt=adopt) for manifest in objects)
+    # The label comes first, so that the Services and the StatefulSet never lose the pod.
+    return (label, *steps) if label else steps
+
+
+def _object_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
+    ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
+    if ref.kind == NAMESPACE:
+        return _namespace_step(manifest, facts)
+    if ref.kind in facts.unserved:
+        return Step(Action.SKIP, ref, note=f"the cluster has no CRD {ref.kind.kind}")
+    if live is None:
+        return Step(Action.CREATE, ref, manifest)
+    if ref.kind == STATEFUL_SET:
+        return _stateful_set_step(manifest, live, adopt=adopt)
+    if ref.kind == SERVICE and _is_headless(live) != _is_headless(manifest):
+        note = "clusterIP cannot be changed; the Service is missing for a moment"
+        return Step(Action.RECREATE, ref, manifest, _uid(live), note=note)
+    return Step(Action.CHANGE, ref, manifest, force=adopt)
+
+
+def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
+    ref, live = ref_of(manifest), facts.namespace
+    if isinstance(live, Unseen):
+        return Step(Action.KEEP, ref, note="no right to read it; assumed to exist")
+    if live is None:
+        return Step(Action.CREATE, ref, manifest)
+    if not owners.is_ours(live):
+        return Step(Action.KEEP, ref, note="exists, created by others")
+    return Step(Action.CHANGE, ref, manifest)
+
+
+def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> Step:
+    ref = ref_of(manifest)
+    fixed = immutable_changes(manifest, live)
+    if fixed or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
+        why = f"{', '.join(fixed)} cannot be changed; " if fixed else ""
+        note = f"{why}its pod keeps running until the new StatefulSet replaces it; its claim stays"
+        return Step(Action.RECREATE, ref, manifest, _uid(live), note=note, force=adopt)
+    return Step(Action.CHANGE, ref, manifest, force=adopt)
+
+
+def immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
+    """Return the fields that differ and cannot be changed."""
+    wanted, actual = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
+    return [
+        field
+        for field in IMMUTABLE
+        if any(manifests.drift(_bare(wanted.get(field)), _bare(actual.get(field))))
+    ]
+
+
+def _bare(value: Any) -> Any:
+    """Reduce volumeClaimTemplates to their names and specs, for comparison.
+
+    The API server never defaults `storageClassName` there, so a missing class counts as a value.
+    """
+    if not isinstance(value, list):
+        return value
+    return [
+        {"name": item["metadata"]["name"], "spec": {"storageClassName": None} | item["spec"]}
+        for item in value
+    ]
+
+
+def label_step(spec: Spec, facts: Facts) -> Step | None:
+    """Return the step that lets the new StatefulSet adopt the existing pod."""
+    pod, live = facts.pod, facts.stateful_set(spec)
+    if pod is None or metadata.is_replicated(spec):
+        return None
+    if live is not None and owners.is_ours(live) and not _is_left_behind(spec, pod):
+        return None
+    wanted, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
+    missing = {key: value for key, value in wanted.items() if labels.get(key) != value}
+    if not missing:
+        return None
+    changes = tuple(
+        Change(f"metadata.labels[{key}]", labels.get(key, manifests.ABSENT.value), value)
+        for key, value in missing.items()
+    )
+    ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
+    note = "so that the new StatefulSet adopts it"
+    patch = {"metadata": {"labels": missing, "uid": _uid(pod)}}
+    return Step(Action.LABEL, ref, patch, _uid(pod), changes, note)
+
+
+def _is_left_behind(spec: Spec, pod: Manifest) -> bool:
+    """Return whether a pod has the deployment's claim, and has lost its former StatefulSet."""
+    has_claim = metadata.claim_name(spec) in manifests.claims_of(pod["spec"]).values()
+    return has_claim and not owners.controller(pod)
+
+
+def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
+    """Return a step with the changes that a dry run showed.
+
+    Args:
+        step: Of the actions `CREATE`, `CHANGE` or `RECREATE`.
+        live: The object as it is.
+        result: The object after the dry run.
+    """
+    if live is None or step.action is Action.CREATE:
+        return step
+    foreign = not owners.is_ours(live)
+    changes = manifests.readable_differences(live, result, foreign=foreign)
+    if step.action is not Action.CHANGE or changes:
+        return replace(step, changes=changes)
+    if owners.is_ours(live):
+        return Step(Action.UNCHANGED, step.ref)
+    return replace(step, note="only its owner changes")
+
+
+def untried(
+    step: Step, live: Manifest | None, refusal: ClusterError, *, has_namespace: bool
+) -> Step | None:
+    """Return the step to use after its dry run was refused; None if the plan must fail.
+
+    Args:
+        step: The step.
+        live: The object as it is.
+        refusal: What the API server said.
+        has_namespace: Whether the step's namespace exists. If not, the dry run was made in another,
+            whose policies say nothing about this one.
+    """
+    if step.ref.kind == NAMESPACE and live is not None and refusal.code == "cluster.forbidden":
+        difference = next(manifests.drift(step.manifest, live), None)
+        if difference is None:
+            return Step(Action.UNCHANGED, step.ref)
+        return Step(Action.KEEP, step.ref, note=f"{difference}; you have no right to change it")
+    is_elsewhere = step.ref.kind.namespaced and not has_namespace
+    if is_elsewhere and refusal.code in {"cluster.forbidden", "cluster.refused"}:
+        return replace(step, note=f"no dry run, as its namespace does not exist yet: {refusal.why}")
+    return None
+
+
+def complete(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Append the steps that add new passwords, and replace a pod that would block the rollout."""
+    return (*steps, *_admitted(spec, facts), *_blocked(spec, facts, steps))
+
+
+def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
+    """Yield the step that adds the Secret's new passwords to the running server."""
+    if facts.logins:
+        keys = ", ".join(login.key for login in facts.logins)
+        note = f"adds {keys} of secret/{spec.access.password_secret}; the old ones stay valid"
+        ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
+        yield Step(Action.ADMIT, ref, note=f"{note} until the next start", logins=facts.logins)
+
+
+def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield warnings on clients that lose access when the NetworkPolicy is replaced."""
+    for ref, live in facts.live.items():
+        if (ref.kind.kind, ref.name) == ("NetworkPolicy", spec.name):
+            yield from narrowing_warnings(spec, live)
+
+
+def rights(steps: Sequence[Step]) -> list[Right]:
+    """Return the rights that steps need beyond those for applying."""
+    needed = []
+    for step in steps:
+        if step.action in DELETING:
+            needed.append(Right("delete", step.ref.kind, step.ref.namespace))
+        if step.action is Action.RECREATE:
+            needed += [
+                Right(verb, step.ref.kind, step.ref.namespace) for verb in ("create", "watch")
+            ]
+        if step.action in MERGED:
+            needed.append(Right("patch", step.ref.kind, step.ref.namespace))
+    return needed
+
+
+def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
+    """Yield the replacement of a pod that is not ready: its StatefulSet would wait for it.
+
+    Kubernetes documents this as a known issue: StatefulSets, Forced rollback.
+    """
+    pod = facts.pod
+    if pod is None or manifests.is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
+        return
+    live = facts.stateful_set(spec)
+    is_rolled = live is not None and not is_current(live, pod)
+    is_rolled |= any(
+        step.ref.kind == STATEFUL_SET
+        and step.action in {Action.CHANGE, Action.RECREATE}
+        and any(change.path.startswith("spec.template") for change in step.changes)
+        for step in steps
+    )
+    if is_rolled:
+        ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
+        note = "it is not ready, and would block the rollout"
+        yield Step(Action.REPLACE, ref, uid=_uid(pod), note=note)
+
+
+def _is_headless(service: Manifest) -> bool:
+    return bool(service["spec"].get("clusterIP") == "None")
+
+
+def _uid(manifest: Manifest) -> str:
+    return str(manifest["metadata"]["uid"])
+
+
+class Writer(Protocol):
+    """Changes objects of a cluster; every method is idempotent."""
+
+    def apply(self, manifest: Manifest, *, force: bool) -> None:
+        """Apply an object."""
+
+    def merge(self, ref: Ref, changes: Manifest) -> None:
+        """Merge changes into an object."""
+
+    def admit(self, logins: Sequence[Login]) -> None:
+        """Add passwords to the running servers' ACL users."""
+
+    def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
+        """Delete the object with that uid, and wait until it is gone."""
+
+    def rewrite(self, pod: Ref) -> None:
+        """Have a server rewrite its append-only file."""
+
+    def hand_over(self) -> None:
+        """Make the first of several servers master, and suspend failover."""
+
+    def resume_failover(self) -> None:
+        """Let the sentinels fail over again."""
+
+    def wait_available(self, ref: Ref) -> None:
+        """Wait until a workload has the pods that the next step needs."""
+
+
+def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
+    """Carry out the steps of a plan that change something.
+
+    Args:
+        plan: The plan that was confirmed.
+        writer: Changes the objects.
+        done: Called with each completed step.
+
+    Raises:
+        ClusterError: A step was refused. The next plan continues from there.
+    """
+    for step in plan.changing:
+        if step.uid is not None and step.action in DELETING:
+            writer.delete(step.ref, step.uid, orphan=step.ref.kind == STATEFUL_SET)
+        if step.manifest is not None and step.action in MERGED:
+            writer.merge(step.ref, step.manifest)
+        elif step.manifest is not None:
+            writer.apply(step.manifest, force=step.force)
+        elif step.logins:
+            writer.admit(step.logins)
+        elif step.action is Action.REWRITE:
+            writer.rewrite(step.ref)
+        elif step.action is Action.HAND_OVER:
+            writer.hand_over()
+        elif step.action is Action.RESUME:
+            writer.resume_failover()
+        elif step.action is Action.AWAIT:
+            writer.wait_available(step.ref)
+        done(step)

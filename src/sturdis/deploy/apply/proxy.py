@@ -1,0 +1,51 @@
+"""Finds out why the proxy's pods are not ready."""
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, latest, troubles
+from sturdis.errors import ClusterError
+from sturdis.model.manifests import POD, Manifest, is_ready
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
+
+
+def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> tuple[Trouble, ...]:
+    """Return one problem of each kind; none if no cause shows, or pods may not be listed.
+
+    Raises:
+        ClusterError: The API server does not answer.
+    """
+    try:
+        pods = cluster.list(POD, spec.namespace, labels=metadata.proxy_selector(spec))
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return ()
+    events = kubernetes_pod.events(cluster, spec.namespace)
+    by_kind: dict[str, Trouble] = {}
+    for pod in pods:
+        if is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
+            continue
+        for trouble in troubles(DeploymentState(pod=pod, events=events), cluster.commands):
+            about, do = f"proxy {trouble.about}", _advice(cluster, spec, pod, trouble)
+            by_kind.setdefault(about, replace(trouble, about=about, do=do))
+    refusal = latest(DeploymentState(events=events), workload, "FailedCreate")
+    if refusal and not by_kind:
+        do = "fix the quota, policy or webhook that refuses it"
+        return (Trouble("proxy pod", "a pod of the proxy was refused", refusal["message"], do),)
+    return tuple(by_kind.values())
+
+
+def _advice(cluster: Cluster, spec: Spec, pod: Manifest, trouble: Trouble) -> str:
+    """Return advice for a proxy's pod; that of `trouble` names the server's keys in the spec."""
+    if trouble.about.startswith("image"):
+        return "correct proxy.image in the spec, or name its login in pod.pullSecrets"
+    describe = cluster.commands.kubectl("describe", "pod", pod["metadata"]["name"])
+    if trouble.about == "node" and spec.proxy.every_node:
+        return (
+            f"{describe}    shows its node selectors, also those of the namespace; let every node "
+            "run the proxy, or remove proxy.everyNode from the spec, then apply again"
+        )
+    return describe

@@ -1,0 +1,72 @@
+"""Has a server rewrite an append-only file with an open transaction, before its pod is replaced."""
+
+from collections.abc import Iterator
+
+from sturdis.access.kubernetes import open_transaction, streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.deploy.apply import takeover
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.plan import Action, Step
+from sturdis.errors import ClusterError
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import POD, Manifest, Ref, ref_of
+from sturdis.model.render import metadata, workload
+from sturdis.model.spec import Spec
+
+SECONDS = 600.0
+"""Longest wait for a rewrite."""
+
+SCRIPT = f"""{takeover.LOGIN}
+"$cli" BGREWRITEAOF 2>&1
+while "$cli" INFO persistence | grep -qE '^aof_rewrite_(in_progress|scheduled):1'; do sleep 1; done
+"""
+
+
+def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
+    """Return the open transaction in a pod's file; empty if it has none, or has the guard."""
+    if pod is not None and workload.has_start_script(pod):
+        return ""
+    container = None if pod is None else takeover.server_container(pod["spec"])
+    if pod is None or container is None or takeover.serving_image(pod) is None:
+        return Unseen("no server is running")
+    folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
+    return open_transaction.find(cluster, ref_of(pod), container["name"], folder)
+
+
+def steps(spec: Spec, facts: Facts) -> Iterator[Step]:
+    """Yield the rewrite if the file needs one."""
+    if isinstance(facts.open_transaction, str) and facts.open_transaction:
+        note = "its append-only file has an unfinished transaction, which a restart would replay"
+        yield Step(Action.REWRITE, Ref(POD, metadata.pod_name(spec), spec.namespace), note=note)
+
+
+def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Warn if the file of a server that may have left a transaction open could not be read."""
+    live = facts.stateful_set(spec)
+    is_unsafe = live is not None and not workload.survives_torn_write(live)
+    if is_unsafe and isinstance(facts.open_transaction, Unseen):
+        yield (
+            "whether a torn write has left a transaction open in the append-only file is unknown: "
+            f"{facts.open_transaction.reason} (docs/failures.md#pod-restart)"
+        )
+
+
+def rewrite(cluster: Cluster, ref: Ref) -> None:
+    """Have a pod's server write its append-only file anew from its memory.
+
+    Raises:
+        ClusterError: `cluster.refused`: the file may still have the open transaction.
+    """
+    pod, reply = cluster.get(ref), "the pod is gone"
+    if pod is not None and (container := takeover.server_container(pod["spec"])):
+        command = ("sh", "-c", SCRIPT)
+        result = streams.run_program(cluster, ref, container["name"], command, seconds=SECONDS)
+        reply = result.out.decode(errors="replace").strip()
+    if look(cluster, pod) != "":
+        raise ClusterError(
+            "cluster.refused",
+            f"{ref} has not rewritten its append-only file, so nothing was changed",
+            why=f"a restart could run finished jobs again; BGREWRITEAOF answered: {reply}",
+            do=f"{cluster.commands.kubectl('logs', ref.name)}    says why, such as a full volume; "
+            "keep the pod running, and then run this again",
+        )

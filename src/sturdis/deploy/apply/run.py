@@ -1,0 +1,243 @@
+"""`apply`: plan the changes to a cluster, confirm and execute them, and wait for readiness."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from sturdis.access.kubernetes import placement, progress, rights, watch
+from sturdis.access.kubernetes.api import connect
+from sturdis.access.kubernetes.pod import nodes_of_servers
+from sturdis.access.kubernetes.progress import Progress
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, troubles
+from sturdis.deploy.apply import (
+    archiver,
+    fit,
+    objections,
+    passwords,
+    plan,
+    rewrite,
+    takeover,
+    topology,
+)
+from sturdis.deploy.apply import facts as apply_facts
+from sturdis.deploy.apply.deployment import Deployment
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.passwords import NewSecret
+from sturdis.deploy.apply.plan import Plan, Step
+from sturdis.errors import ClusterError
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.render import hand_over, metadata
+from sturdis.model.render.network import access_warnings
+from sturdis.model.render.proxy import workload_ref
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest
+
+
+@dataclass(frozen=True)
+class Applied:
+    """The result of applying."""
+
+    plan: Plan
+    done: bool
+    """Whether the plan was carried out."""
+    serves: bool
+    """Whether the deployment became ready; False if nothing was applied, or waiting was off."""
+    seconds: float
+    """The time from the first change until the deployment was ready."""
+    secret: NewSecret | None = None
+    """The generated passwords; None if none were needed."""
+    not_archived: Trouble | None = None
+    """Why the archiver is not storing anything; None if it works or was not checked."""
+    crowded: tuple[str, str] | None = None
+    """Evidence and advice if a quorum of pods shares a node; None if not, or not checked."""
+    first_proof: str = ""
+    """A note that the first test restore was started, or why not; empty if none was due."""
+
+
+def apply(
+    target: ClusterRequest | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[[Plan], bool],
+    adopt: bool = False,
+    seconds: float | None = None,
+    done: Callable[[Step], None] = lambda _step: None,
+    waiting: Callable[[Progress], None] = lambda _progress: None,
+) -> Applied:
+    """Deploy a spec to a cluster, and wait until the deployment is ready.
+
+    Args:
+        target: The cluster; None: that of the current context.
+        spec: The deployment; None: `load_spec()`.
+        agree: Called with the plan before anything is changed; returns whether to continue.
+        adopt: Take over objects that others created, and their volume claim.
+        seconds: Readiness timeout. 0 does not wait; None is the start budget plus 120 s, per pod.
+        done: Called with each completed step.
+        waiting: Called at least once a second until the deployment is ready.
+
+    Raises:
+        ClusterError: The plan or one of its steps was refused; or `cluster.not_serving`.
+        DataError: `data.newer_server`: the server could not read what the running one wrote.
+    """
+    request = target or ClusterRequest()
+    with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
+        wanted, secret = passwords.close(cluster, resolved)
+        live = Deployment(cluster, wanted, secret, proxy_seconds=seconds, waiting=waiting)
+        planned = _plan(live, adopt=adopt, waits=seconds != 0)
+        if not agree(planned):
+            return Applied(planned, done=False, serves=False, seconds=0.0)
+        start = time.monotonic()
+        plan.execute(planned, live, done)
+        if seconds is None:
+            seconds = _rollout_seconds(wanted)
+        if seconds:
+            _wait(live, seconds, waiting)
+            _wait_for_group(live)
+        elapsed = time.monotonic() - start
+        trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
+        is_provable = seconds and wanted.archive.store and wanted.archive.prove and not trouble
+        nodes = nodes_of_servers(cluster, wanted) if seconds else {}
+        return Applied(
+            planned, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
+            not_archived=trouble, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
+            first_proof=archiver.start_first_proof(cluster, wanted) if is_provable else "",
+        )  # fmt: skip
+
+
+def prepare(
+    target: ClusterRequest | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[[Plan], bool],
+    done: Callable[[Step], None] = lambda _step: None,
+) -> Applied:
+    """Get the running servers ready for the spec, whose objects Argo CD, Flux or Helm will apply.
+
+    That is needed for a change of topology, after a torn write, and to take over a handwritten
+    deployment. The arguments are those of `apply`.
+
+    Raises:
+        ClusterError: There is no such deployment, or its servers are not fit for the change.
+        SpecError: `spec.topology`: something else must be changed first.
+    """
+    with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, wanted):
+        live = Deployment(cluster, wanted)
+        facts = live.with_topology(live.look())
+        topology.refuse_to_prepare(wanted, facts)
+        steps = [*rewrite.steps(wanted, facts), *topology.server_steps(wanted, facts)]
+        warnings = [*rewrite.warnings(wanted, facts), *topology.warnings(wanted, facts)]
+        if takeover.is_pending(wanted, facts):
+            _prepare_takeover(wanted, facts, steps, warnings)
+        for objection in fit.objections(wanted, facts):
+            raise objection
+        downtime = topology.downtime_notice(wanted, facts, steps)
+        unchecked = tuple(fit.unchecked(wanted, facts))
+        planned = Plan(cluster.commands, tuple(steps), (*warnings, *unchecked), downtime, unchecked)
+        if not agree(planned):
+            return Applied(planned, done=False, serves=False, seconds=0.0)
+        start = time.monotonic()
+        plan.execute(planned, live, done)
+        return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
+
+
+def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
+    """Refuse if the jobs would not be found; else add the label for the new StatefulSet."""
+    for objection in (
+        *takeover.bare_pod(spec, facts),
+        *topology.foreign_objections(spec, facts),
+        *objections.to_new_pod(spec, facts),
+    ):
+        raise objection
+    warnings += takeover.warnings(spec, facts)
+    label = plan.label_step(spec, facts)
+    is_handwritten = takeover.is_handwritten(spec, facts)
+    if label and takeover.is_unselected_by_our_labels(spec, facts):
+        warnings.append(
+            "the labels that the new StatefulSet needs would remove the pod from the present "
+            f"Service, so run {facts.adopt_command} again once the sync has replaced that Service"
+        )
+    elif label:
+        steps.append(label)
+    if is_handwritten:
+        next_steps = hand_over.takeover_steps(spec, facts.commands)
+        warnings.append("after the push:" + "".join(f"\n  {step}" for step in next_steps))
+
+
+def _rollout_seconds(spec: Spec) -> float:
+    """Return the default time limit of a rollout, which replaces the pods one by one."""
+    per_pod = liveness.start_budget(specs.maxmemory(spec)) + progress.SPARE_SECONDS
+    return per_pod * len(metadata.pod_numbers(spec))
+
+
+def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
+    """Return the plan, or raise the reason not to apply it, before anything is changed."""
+    spec, commands = live.spec, live.cluster.commands
+    rights.refuse_old(live.version())
+    facts = live.with_topology(live.look())
+    rights.refuse_unallowed(live.missing(apply_facts.required_rights(spec, facts)), commands)
+    objections.refuse(spec, facts, adopt=adopt)
+    intended = plan.intend(spec, live.objects, facts, adopt=adopt)
+    steps = plan.complete(spec, facts, [_tried(step, facts, live) for step in intended])
+    steps = (*rewrite.steps(spec, facts), *topology.arrange(spec, facts, steps))
+    if waits:
+        steps = topology.spare_last_master(spec, facts, steps)
+        steps = topology.try_tools_image(spec, facts, steps)
+    rights.refuse_unallowed(live.missing(plan.rights(steps)), commands)
+    missing = live.missing(apply_facts.optional_rights(spec))
+    unchecked = tuple(fit.unchecked(spec, facts))
+    warnings = (
+        *unchecked,
+        *access_warnings(spec),
+        *topology.warnings(spec, facts),
+        *plan.policy_warnings(spec, facts),
+        *takeover.warnings(spec, facts),
+        *rewrite.warnings(spec, facts),
+        *live.warnings(),
+        *(f"reports may be incomplete without the right to {right}" for right in missing),
+    )
+    return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps), unchecked)
+
+
+def _tried(step: Step, facts: Facts, live: Deployment) -> Step:
+    """Return a step with the changes that a dry run shows."""
+    if step.action not in plan.TRIED or step.manifest is None:
+        return step
+    existing, has_namespace = facts.find(step.ref), facts.namespace is not None
+    try:
+        result = live.tried(step, has_namespace=has_namespace)
+    except ClusterError as error:
+        untried = plan.untried(step, existing, error, has_namespace=has_namespace)
+        if untried is None:
+            raise
+        return untried
+    return plan.tried(step, existing, result)
+
+
+def _wait_for_group(live: Deployment) -> None:
+    """Resume any suspended failover, and wait for the proxy that routes clients to the master."""
+    spec = live.spec
+    if metadata.is_replicated(spec):
+        live.resume_failover()  # a pod that was down at the time of the plan may still need it
+    if metadata.has_proxy(spec):
+        live.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
+
+
+def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None]) -> None:
+    commands = live.cluster.commands
+
+    def explain(state: DeploymentState) -> tuple[str, tuple[Trouble, ...]]:
+        problems = troubles(state, commands)
+        if not problems and live.spec.archive.store:  # a server without data waits for its archive
+            trouble = archiver.look(live.cluster, live.spec).trouble
+            problems = (trouble,) if trouble else ()
+        return progress.stage(state), problems
+
+    state = watch.wait(live.scenes(seconds), progress.is_available, explain, waiting)
+    if isinstance(state, Progress):
+        raise state.overdue(
+            "cluster.not_serving",
+            f"statefulset/{live.spec.name} is applied and is not ready after {seconds:g} s",
+            commands.kubectl("get", "pods,pvc,events"),
+        )

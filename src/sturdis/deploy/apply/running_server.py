@@ -1,0 +1,127 @@
+"""Asks the running server and its volume for what the next pod depends on."""
+
+from base64 import b64decode
+
+from sturdis.access.kubernetes import errors, streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.deploy.apply import takeover
+from sturdis.deploy.apply.facts import DataFile, Facts, RunningServer
+from sturdis.errors import ClusterError
+from sturdis.model import replies
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import CSI_DRIVER, SECRET, VOLUME, Manifest, Ref, ref_of
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
+
+SECONDS = 20.0
+"""Longest wait for the script."""
+
+MEMORY_SCRIPT = f"""{takeover.LOGIN_WITH_INPUT}
+"$cli" INFO memory 2>&1
+"""
+
+TAKEOVER_SCRIPT = rf"""{MEMORY_SCRIPT}
+echo "without-password:$(unset REDISCLI_AUTH; "$cli" PING 2>&1 | head -n 1)"
+if [ -n "$offered" ]; then
+  echo "with-secret:$(REDISCLI_AUTH=$offered "$cli" PING 2>&1 | head -n 1)"
+fi
+process=$("$cli" INFO server 2>/dev/null | tr -d '\r' | sed -n 's/^process_id://p')
+[ -z "$process" ] || echo "server-user:$(awk '/^Uid:/ {{ print $3 }}' "/proc/$process/status")"
+stat -c 'file %u %g %a %n' "$1" "$1"/appendonlydir "$1"/appendonlydir/* 2>/dev/null
+"""
+"""Also tries the passwords, and lists the files in the data directory $1."""
+
+
+def secret_password(cluster: Cluster, spec: Spec) -> bytes:
+    """Return the clients' password in the spec's Secret; empty if there is none to read."""
+    name = spec.access.password_secret
+    try:
+        secret = cluster.get(Ref(SECRET, name, spec.namespace)) if name else None
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return b""
+    return b64decode(((secret or {}).get("data") or {}).get(metadata.PASSWORD_KEY, ""))
+
+
+def ask(cluster: Cluster, spec: Spec, facts: Facts) -> RunningServer | Unseen:
+    """Return the state of the server in the pod."""
+    pod = facts.pod
+    container = None if pod is None else takeover.server_container(pod["spec"])
+    if pod is None or container is None or takeover.serving_image(pod) is None:
+        return Unseen("no server is running")
+    # A failed login shows in the server's counters, so our own servers are spared the attempts.
+    is_takeover = takeover.is_pending(spec, facts)
+    script = TAKEOVER_SCRIPT if is_takeover else MEMORY_SCRIPT
+    folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
+    try:
+        password = secret_password(cluster, spec) if is_takeover else b""
+        result = streams.run_program(
+            cluster, ref_of(pod), container["name"], ("sh", "-c", script, "sh", folder),
+            seconds=SECONDS, line=password,
+        )  # fmt: skip
+    except ClusterError as error:
+        return errors.because(error)
+    return parse((result.out or result.err).decode(errors="replace"))
+
+
+def parse(text: str) -> RunningServer:
+    """Read the output of either script."""
+    fields = replies.parse(text)
+    used_memory: int | Unseen = replies.counted_memory(fields)
+    if "used_memory" not in fields:
+        used_memory = Unseen(text.strip().partition("\n")[0].strip() or "it did not answer")
+    user = fields.get("server-user", "")
+    return RunningServer(
+        used_memory,
+        maxmemory=replies.number(fields, "maxmemory"),
+        policy=fields.get("maxmemory_policy", ""),
+        needs_password=_is_refused(fields.get("without-password", "")),
+        accepts_secret=_is_accepted(fields.get("with-secret", "")),
+        user=int(user) if user.isdecimal() else None,
+        files=tuple(_file(line) for line in text.splitlines() if line.startswith("file ")),
+    )
+
+
+def _is_refused(reply: str) -> bool | None:
+    """Return whether a reply to PING refuses the login; None if it shows neither."""
+    if "NOAUTH" in reply or "WRONGPASS" in reply:
+        return True
+    return False if reply == "PONG" else None
+
+
+def _is_accepted(reply: str) -> bool | None:
+    is_refused = _is_refused(reply)
+    return None if is_refused is None else not is_refused
+
+
+def _file(line: str) -> DataFile:
+    _label, owner, group, mode, path = line.split(" ", 4)
+    return DataFile(path, int(owner), int(group), int(mode, 8))
+
+
+def applies_fs_group(cluster: Cluster, claim: Manifest) -> bool | Unseen:
+    """Return whether Kubernetes changes the ownership of the files in a claim's volume."""
+    name = claim["spec"].get("volumeName")
+    try:
+        volume = cluster.get(Ref(VOLUME, name)) if name else None
+        if volume is None:
+            return Unseen("the claim has no volume")
+        csi = volume["spec"].get("csi")
+        driver = cluster.get(Ref(CSI_DRIVER, csi["driver"])) if csi else None
+    except ClusterError as error:
+        return errors.because(error)
+    return supports_fs_group(volume, driver)
+
+
+def supports_fs_group(volume: Manifest, driver: Manifest | None) -> bool:
+    """Return whether the kubelet applies fsGroup to a PersistentVolume with this CSIDriver."""
+    source = volume["spec"]
+    if "csi" not in source:
+        return "hostPath" not in source and "nfs" not in source
+    policy = ((driver or {}).get("spec") or {}).get("fsGroupPolicy")
+    if policy in ("File", "None"):
+        return bool(policy == "File")
+    # The default policy, ReadWriteOnceWithFSType.
+    is_exclusive = any(mode.startswith("ReadWriteOnce") for mode in source["accessModes"])
+    return is_exclusive and bool(source["csi"].get("fsType"))

@@ -1,0 +1,486 @@
+"""Checks that adopting a deployment which Sturdis did not create will keep its data."""
+
+import functools
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from sturdis.access.kubernetes import owners
+from sturdis.deploy.apply.facts import Facts, Persistence, RunningServer
+from sturdis.errors import ClusterError, DataError
+from sturdis.model import replies, servers
+from sturdis.model import spec as specs
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import SERVICE, Manifest, Ref, claims_of
+from sturdis.model.render import metadata, workload
+from sturdis.model.servers import MoveVerdict, ServerMove
+from sturdis.model.spec import Spec
+
+VOLUME = "data"
+"""Name of our claim template: the claim is `data-NAME-0`."""
+
+ELSEWHERE = ("--dir", "--appenddirname", "--appendfilename")
+"""Options that move a server's files to where ours does not look."""
+
+
+def is_handwritten(spec: Spec, facts: Facts) -> bool:
+    """Return whether the StatefulSet was neither applied nor rendered by Sturdis."""
+    live = facts.stateful_set(spec)
+    return live is not None and not metadata.is_rendered(live)
+
+
+def is_pending(spec: Spec, facts: Facts) -> bool:
+    """Return whether a takeover is still to come, or its old pod has not been replaced yet."""
+    if is_handwritten(spec, facts):
+        return True
+    if facts.pod is None:
+        return False
+    labels = facts.pod["metadata"].get("labels") or {}
+    return not metadata.selector(spec).items() <= labels.items()
+
+
+def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield why our server would not find the data of the existing StatefulSet."""
+    live = facts.stateful_set(spec)
+    if live is None or owners.is_ours(live):
+        return
+    if (live["spec"].get("replicas") or 0) > 1:
+        yield refused(
+            spec, f"it has {live['spec']['replicas']} replicas",
+            f"scale it to 1 first, and keep the data on {metadata.pod_name(spec)}",
+        )  # fmt: skip
+    pod_spec = live["spec"]["template"]["spec"]
+    claim = data_claim(spec, live)
+    if claim != metadata.claim_name(spec):
+        yield _other_claim(spec, facts, claim)
+        return
+    mounts = [
+        (container, mount)
+        for container in pod_spec["containers"]
+        for mount in container.get("volumeMounts") or ()
+        if mount["name"] == data_volume(pod_spec)
+    ]
+    for container, mount in mounts:
+        if why := _why_not_found(container, mount):
+            yield refused(
+                spec, why, "move its files to the root of the volume first, and mount that at /data"
+            )
+
+
+def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield the error that a pod without a StatefulSet has another volume than ours.
+
+    The volumes of a pod cannot be changed, so the controller could never adopt it.
+    """
+    live = facts.stateful_set(spec)
+    if facts.pod is None or live is not None or owners.controller(facts.pod):
+        return
+    wanted, pod = metadata.claim_name(spec), metadata.pod_name(spec)
+    claims = claims_of(facts.pod["spec"])
+    # A StatefulSet with a claim template adopts only a pod whose volume has the template's name.
+    volume = data_volume(facts.pod["spec"]) if spec.storage.existing_claim else VOLUME
+    if claims.get(volume) != wanted:
+        delete = facts.commands.kubectl("delete", "pod", pod)
+        held = f"in claim {', '.join(claims.values())}" if claims else "in no claim"
+        yield ClusterError(
+            "cluster.claim",
+            f"pod/{pod} exists and cannot be adopted with its data",
+            why=f"its data is {held}; the StatefulSet needs claim {wanted} as volume {VOLUME}, and "
+            "the volumes of a pod cannot be changed",
+            do=f"save its data, then {delete}, and apply again; or use another name in the spec",
+        )
+
+
+def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield the error that a Service would send its clients to a server without their data."""
+    for ref, live in facts.live.items():
+        if ref.kind != SERVICE or live is None or owners.is_ours(live):
+            continue
+        others = facts.service_pods.get(ref, ())
+        if not live["spec"].get("selector"):
+            why = "it has no selector: its endpoints are set by hand"
+        elif isinstance(others, Unseen):
+            why = f"the pods that it selects cannot be listed: {others.reason}"
+        elif others:
+            why = f"it selects {', '.join(others)}; ours selects only {metadata.pod_name(spec)}"
+        else:
+            continue
+        yield ClusterError(
+            "cluster.foreign",
+            f"{ref} cannot be adopted: its clients would lose their data",
+            why=why,
+            do=f"{_migration(spec, facts)}; or, if nobody needs their data, stop the pods that it "
+            f"selects: {facts.commands.kubectl('get', 'pods')}",
+        )
+
+
+def _migration(spec: Spec, facts: Facts) -> str:
+    """Return advice to migrate the jobs to a new deployment with another name."""
+    migrate = facts.commands.sturdis("migrate", "--from", f"redis://{spec.name}")
+    return f"set another name in the spec and apply it, then {migrate}    moves the jobs"
+
+
+def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
+    """Return whether the clients' Service selects another value for one of our labels."""
+    service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
+    selector = (service["spec"].get("selector") or {}) if service else {}
+    return any(selector.get(key, ours) != ours for key, ours in metadata.selector(spec).items())
+
+
+def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield all warnings of this module."""
+    yield from takeover_warnings(spec, facts)
+    yield from persistence_warnings(spec, facts)
+    yield from server_warnings(spec, facts)
+
+
+def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield what else adopting the existing StatefulSet would change."""
+    live = facts.stateful_set(spec)
+    if live is None or owners.is_ours(live):
+        return
+    if release := owners.helm_release(live):
+        yield f"it belongs to the Helm release {release}, whose next upgrade would revert this"
+    if old_name := _pod_domain(spec, facts, live):
+        pod = metadata.pod_name(spec)
+        yield (
+            f"the DNS name {pod}.{old_name} will stop working. If clients use it, switch them to "
+            f"the Service {spec.name} first"
+        )
+    containers = live["spec"]["template"]["spec"]["containers"]
+    words = [word for container in containers for word in _command_line(container)]
+    has_password = any("requirepass" in word for word in words)
+    if isinstance(facts.running, RunningServer) and facts.running.needs_password is not None:
+        has_password = facts.running.needs_password
+    if spec.access.password_secret is None and has_password:
+        yield "the running server requires a password; with this spec it would not"
+
+
+def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
+    """Return the headless Service that gives the old pod a DNS name, unless ours keeps that."""
+    name = str(live["spec"].get("serviceName") or "")
+    service = facts.live.get(Ref(SERVICE, name, spec.namespace))
+    has_cluster_ip = service is not None and service["spec"].get("clusterIP") != "None"
+    return "" if has_cluster_ip or name == metadata.headless_name(spec) else name
+
+
+def _command_line(container: Mapping[str, Any]) -> list[str]:
+    """Return the command line of a container."""
+    return [*(container.get("command") or ()), *(container.get("args") or ())]
+
+
+def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
+    words = _command_line(container)
+    if mount.get("subPath"):
+        return f"its data is in {mount['subPath']} of the volume, ours in its root"
+    for option, value in itertools.pairwise((*words, "")):
+        is_top = option == "--dir" and value.rstrip("/") == mount["mountPath"].rstrip("/")
+        if option in ELSEWHERE and not is_top:
+            return f"its server runs with {option} {value}: ours would not find its files"
+    return ""
+
+
+def data_volume(pod_spec: Mapping[str, Any]) -> str:
+    """Return the name of the volume that holds a server's data, in a pod or a pod template."""
+    declared = {volume["name"] for volume in pod_spec.get("volumes") or ()}
+    claims = claims_of(pod_spec)
+    # In a StatefulSet, a volume that is mounted but not declared comes from a claim template.
+    persistent = [
+        mount
+        for container in pod_spec.get("containers") or ()
+        for mount in container.get("volumeMounts") or ()
+        if mount["name"] in claims or mount["name"] not in declared
+    ]
+    at_usual_path = [
+        mount for mount in persistent if mount["mountPath"].rstrip("/") == metadata.DATA_FOLDER
+    ]
+    with_our_name = [mount for mount in persistent if mount["name"] == VOLUME]
+    candidates = (*at_usual_path, *with_our_name, *persistent)
+    return str(candidates[0]["name"]) if candidates else VOLUME
+
+
+def data_claim(spec: Spec, stateful_set: Manifest) -> str:
+    """Return the claim with the data of a StatefulSet's first pod; empty if it has none."""
+    if template := data_template(stateful_set):
+        return f"{template['metadata']['name']}-{metadata.pod_name(spec)}"
+    pod_spec = stateful_set["spec"]["template"]["spec"]
+    return claims_of(pod_spec).get(data_volume(pod_spec), "")
+
+
+def data_template(stateful_set: Manifest) -> Manifest | None:
+    """Return the claim template of a StatefulSet's data volume, if it has one."""
+    volume = data_volume(stateful_set["spec"]["template"]["spec"])
+    templates = stateful_set["spec"].get("volumeClaimTemplates") or ()
+    return next((item for item in templates if item["metadata"]["name"] == volume), None)
+
+
+def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
+    wanted = metadata.claim_name(spec)
+    if not claim:
+        why = f"it keeps its data in no claim, and loses it with the pod; ours is {wanted}"
+        return refused(spec, why, _migration(spec, facts))
+    return refused(
+        spec,
+        f"it keeps its data in claim {claim}; ours is {wanted}, and a claim cannot be renamed",
+        f"set storage.existingClaim: {claim} in the spec. That rules out topology: sentinel; if "
+        f"you will need it, {_migration(spec, facts)}",
+    )
+
+
+def refused(spec: Spec, why: str, do: str) -> ClusterError:
+    """Return the error that the existing StatefulSet cannot be adopted with its data."""
+    what = f"statefulset/{spec.name} cannot be adopted with its data"
+    return ClusterError("cluster.claim", what, why=why, do=do)
+
+
+def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
+    """Yield the error that the spec's server cannot read the running one's data."""
+    old = serving_image(facts.pod)
+    if old is None:
+        return
+    move = _judge_move(spec, facts, old)
+    if move.verdict is MoveVerdict.FORBIDDEN:
+        yield DataError(
+            "data.newer_server",
+            move.why,
+            why=f"{spec.name}-0 runs {old}, the spec has {specs.engine_image(spec)}",
+            do=f"set engine.image in the spec to {old}, or to a newer release of it; or "
+            f"{_migration(spec, facts)}",
+        )
+
+
+def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield a warning of an upgrade that cannot be reverted, or may fail."""
+    if facts.claim is None:
+        return
+    old = serving_image(facts.pod)
+    if old is not None:
+        move = _judge_move(spec, facts, old)
+        if move.why:
+            doubt = "; the pod does not start on data that it cannot read"
+            yield move.why + (doubt if move.verdict is MoveVerdict.UNKNOWN else "")
+        return
+    live = facts.stateful_set(spec)
+    image = None if live is None else _image(live["spec"]["template"]["spec"])
+    if image is not None and _judge_move(spec, facts, image).verdict is MoveVerdict.FORBIDDEN:
+        yield (
+            f"no server is running, so it is unknown which one wrote the data; if it was {image}, "
+            f"{specs.engine_image(spec)} will not start on it"
+        )
+
+
+def serving_image(pod: Manifest | None) -> str | None:
+    """Return the image of the running server; None if none is running."""
+    if pod is None:
+        return None
+    container = server_container(pod["spec"])
+    statuses = (pod.get("status") or {}).get("containerStatuses") or ()
+    name = None if container is None else container["name"]
+    serves = any(status["name"] == name and status.get("started") for status in statuses)
+    return str(container["image"]) if container is not None and serves else None
+
+
+def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return the container that mounts the data volume; None if there is none."""
+    volume = data_volume(pod_spec)
+    for container in pod_spec.get("containers") or ():
+        mounts = container.get("volumeMounts") or ()
+        if any(mount["name"] == volume for mount in mounts):
+            server: Mapping[str, Any] = container
+            return server
+    return None
+
+
+def data_folder(container: Mapping[str, Any], volume: str = VOLUME) -> str:
+    """Return where the server's container mounts the data volume."""
+    mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume)
+    return str(next(mounts)).rstrip("/")
+
+
+def _image(pod_spec: Mapping[str, Any]) -> str | None:
+    container = server_container(pod_spec)
+    return None if container is None else str(container["image"])
+
+
+def _judge_move(spec: Spec, facts: Facts, old: str) -> ServerMove:
+    return servers.judge(old, specs.engine_image(spec), running=facts.server)
+
+
+START = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START}"]
+"""The command of our server's container, which always keeps an append-only file."""
+
+SETTING = "config-"
+"""The prefix of the lines with settings in the output of `deployment.SCRIPT`."""
+
+MULTI_PART = 7
+"""First major release of Redis whose append-only file is several files, led by a manifest."""
+
+LOGIN = """\
+[ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
+if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
+cli=$(command -v redis-cli || echo valkey-cli)"""
+"""Takes the password from the container's environment, where common Helm charts put it."""
+
+LOGIN_WITH_INPUT = f"""\
+IFS= read -r offered
+{LOGIN}
+if [ -n "$offered" ] && [ "$("$cli" PING 2>/dev/null)" != PONG ]; then
+  export REDISCLI_AUTH="$offered"
+fi"""
+"""Like `LOGIN`, but falls back to a password on standard input: that of the spec's Secret."""
+
+OURS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
+"""Settings by which our server finds its files, with their defaults."""
+
+
+def parse(text: str) -> Persistence | Unseen:
+    """Read `INFO persistence`, `INFO server`, and a line `config-NAME:VALUE` for each setting."""
+    fields = replies.parse(text)
+    if "aof_enabled" not in fields:
+        return Unseen(text.strip().partition("\n")[0].strip() or "it did not answer")
+    flags = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
+    settings = {key.removeprefix(SETTING): value for key, value in fields.items() if value}
+    return Persistence(
+        fields["aof_enabled"] == "1",
+        any(fields.get(flag, "0") != "0" for flag in flags),
+        fields.get("aof_last_bgrewrite_status", "ok") != "ok",
+        fields.get("redis_version", ""),
+        {
+            key: settings[key]
+            for key in ("dir", *OURS)
+            if SETTING + key in fields and key in settings
+        },
+        replies.number(settings, "databases") or servers.DATABASES,
+    )
+
+
+def asked(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
+    """Return the server's container if Sturdis did not deploy the pod; otherwise None."""
+    if pod is None or not _is_foreign(stateful_set, pod["spec"]):
+        return None
+    container = server_container(pod["spec"])
+    return None if container is None else str(container["name"])
+
+
+def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield why the running server's data would be lost with it."""
+    pod_spec = _former_pod_spec(spec, facts)
+    if pod_spec is None:
+        return
+    container = server_container(pod_spec)
+    if container is None:
+        yield refused(
+            spec, "no container mounts a persistent volume, so its data is not in a claim",
+            _migration(spec, facts),
+        )  # fmt: skip
+        return
+    if _has_single_file(facts, container):
+        yield _single_file(spec, facts, container)
+    if isinstance(facts.persistence, Persistence):
+        folder = data_folder(container, data_volume(pod_spec))
+        yield from _wrong_persistence(spec, facts, container, facts.persistence, folder)
+    elif not _is_on_by_arguments(container):
+        why = facts.persistence.reason if facts.persistence else "it does not run"
+        yield refused(
+            spec, f"its server does not say whether its data is in an append-only file: {why}",
+            f"make sure that it runs and `{_redis_cli(spec, facts, container, 'ping')}` answers "
+            "PONG, with REDISCLI_AUTH in the container if it has a password; or start it with "
+            f"--appendonly yes; then {facts.adopt_command}",
+        )  # fmt: skip
+
+
+def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Warn if the server could not be queried, so that only its arguments show an AOF."""
+    if _former_pod_spec(spec, facts) is None or isinstance(facts.persistence, Persistence):
+        return
+    why = facts.persistence.reason if facts.persistence else "it does not run"
+    yield f"only --appendonly yes shows that it has an append-only file; it was not asked: {why}"
+
+
+def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
+    """Return the pod spec of a server that has data and was not deployed by Sturdis, or None."""
+    live = facts.stateful_set(spec)
+    if facts.pod is not None:
+        pod_spec: Mapping[str, Any] = facts.pod["spec"]
+    elif live is not None and facts.claim is not None:
+        pod_spec = live["spec"]["template"]["spec"]
+    else:
+        return None
+    return pod_spec if _is_foreign(live, pod_spec) else None
+
+
+def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> bool:
+    if stateful_set is not None and owners.is_ours(stateful_set):
+        return False
+    container = server_container(pod_spec)
+    return container is None or container.get("command") != START
+
+
+def _wrong_persistence(
+    spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence, folder: str
+) -> Iterator[ClusterError]:
+    ours = {"dir": folder, **OURS}
+    for name, value in persistence.settings.items():
+        if value.rstrip("/") != ours[name]:
+            yield refused(
+                spec, f"its server runs with {name} {value}, not {ours[name]}",
+                "move its files to the root of its volume, under Redis' default names",
+            )  # fmt: skip
+    cli = functools.partial(_redis_cli, spec, facts, container)
+    wait = f"`{cli('info', 'persistence')}` until it says aof_rewrite_in_progress:0"
+    then = f"then {wait}; then {facts.adopt_command}"
+    if not persistence.is_on:
+        yield refused(
+            spec, "its server keeps no append-only file (appendonly no), and ours needs one",
+            "if its volume holds an appendonlydir or appendonly.aof, copy that first, since "
+            f"the server replaces it; {cli('config', 'set', 'appendonly', 'yes')}; {then}",
+        )  # fmt: skip
+    elif persistence.is_rewriting:
+        yield refused(
+            spec, "its server is still writing its append-only file",
+            f"{wait}; then {facts.adopt_command}",
+        )  # fmt: skip
+    elif persistence.has_failed:
+        yield refused(
+            spec, "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
+            f"make room on the volume, {cli('bgrewriteaof')}; {then}",
+        )  # fmt: skip
+    elif persistence.databases > servers.DATABASES:
+        yield refused(
+            spec,
+            f"its server has {persistence.databases} databases, and ours {servers.DATABASES}: what "
+            "the append-only file says of the others would change the first ones",
+            f"move away what is in databases {servers.DATABASES} and up; {cli('bgrewriteaof')}; "
+            f"{wait}; then start it with databases {servers.DATABASES}, and {facts.adopt_command}",
+        )
+
+
+def _has_single_file(facts: Facts, container: Mapping[str, Any]) -> bool:
+    if isinstance(facts.persistence, Persistence):
+        major = facts.persistence.version.partition(".")[0]
+        return major.isdecimal() and int(major) < MULTI_PART
+    server = servers.server_of(container["image"])
+    return server is not None and server.product == "redis" and server.version[0] < MULTI_PART
+
+
+def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> ClusterError:
+    image = f"{container['name']}=redis:{MULTI_PART}.0"
+    convert = facts.commands.kubectl("set", "image", f"statefulset/{spec.name}", image)
+    return refused(
+        spec, f"its Redis is older than {MULTI_PART}.0 and keeps a single append-only file",
+        f"let Redis {MULTI_PART}.0 convert it: {convert}; when that serves, "
+        + facts.adopt_command,
+    )  # fmt: skip
+
+
+def _is_on_by_arguments(container: Mapping[str, Any]) -> bool:
+    words = [part for word in _command_line(container) for part in word.split()]
+    pairs = itertools.pairwise(words)
+    values = [value for option, value in pairs if option == "--appendonly"]
+    return values[-1:] == ["yes"]
+
+
+def _redis_cli(spec: Spec, facts: Facts, container: Mapping[str, Any], *words: str) -> str:
+    """Return the command that runs redis-cli in the server's container."""
+    inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--", "redis-cli")
+    return facts.commands.kubectl(*inside, *words)

@@ -1,0 +1,340 @@
+"""A change of `topology`: what forbids it, and what it adds to a plan: docs/move-or-scale.md."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from msgspec import structs
+
+from sturdis.access.kubernetes import owners, placement
+from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.deploy.apply import members
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.members import Verb
+from sturdis.deploy.apply.plan import Action, Step
+from sturdis.errors import ClusterError, SpecError, SturdisError
+from sturdis.model import manifests
+from sturdis.model.manifests import (
+    CONFIG_MAP,
+    DEPLOYMENT,
+    POD,
+    SERVICE,
+    STATEFUL_SET,
+    Manifest,
+    Ref,
+)
+from sturdis.model.render import (
+    downtime,
+    hand_over,
+    metadata,
+    network,
+    objects,
+    plain,
+    pod_scripts,
+    workload,
+)
+from sturdis.model.render.proxy import workload_ref
+from sturdis.model.spec import Access, Spec
+from sturdis.model.spec.proxy import Proxy
+from sturdis.text.invocation import sturdis
+
+
+def group_refs(spec: Spec) -> list[Ref]:
+    """Return the objects that a deployment can have only with sentinels."""
+    single = Spec(name=spec.name, namespace=spec.namespace, access=Access(network_policy=True))
+    group = structs.replace(single, topology="sentinel")
+    shared = set(map(manifests.ref_of, objects.deployment(single).values()))
+    refs = map(manifests.ref_of, objects.deployment(group).values())
+    daemon_set = workload_ref(structs.replace(group, proxy=Proxy(every_node=True)))
+    return [*(ref for ref in refs if ref not in shared), daemon_set]
+
+
+def scales_out(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec turns a single server into three with sentinels."""
+    live = facts.stateful_set(spec)
+    return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
+
+
+def scales_in(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec turns three servers with sentinels into a single one."""
+    live = facts.stateful_set(spec)
+    return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
+
+
+def is_changed(spec: Spec, facts: Facts) -> bool:
+    """Return whether the spec has another topology than the StatefulSet."""
+    return scales_out(spec, facts) or scales_in(spec, facts)
+
+
+def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
+    """Yield an error if a StatefulSet to adopt has sentinels, or the spec asks for them."""
+    live = facts.stateful_set(spec)
+    if live is None or owners.is_ours(live):
+        return
+    if hand_over.has_sentinels(live):
+        yield _refusal(
+            spec,
+            "it has sentinels of its own, and any of its servers may have the newest jobs",
+            "use another name in the spec, apply it, and move the jobs: docs/migrate.md",
+        )
+    elif metadata.is_replicated(spec):
+        yield _refusal(
+            spec,
+            "it was not applied by sturdis apply",
+            f"take it over with topology: single first ({facts.adopt_command}), then change that",
+        )
+
+
+def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+    """Yield why the topology cannot be changed now."""
+    live = facts.stateful_set(spec)
+    if live is None or not is_changed(spec, facts):
+        return
+    if metadata.is_plain(spec) or not workload.has_start_script(live):
+        yield _refusal(spec, plain.NO_TOPOLOGY_CHANGE, plain.CHANGE_IN_TWO_STEPS)
+    if spec.storage.existing_claim or not live["spec"].get("volumeClaimTemplates"):
+        yield _refusal(
+            spec,
+            f"with storage.existingClaim {metadata.pod_name(spec)} would get another volume",
+            "use another name in the spec, apply it, and move the jobs: docs/migrate.md",
+        )
+    if scales_in(spec, facts):
+        yield from _scale_in_objections(spec, facts)
+    elif not _refuses_its_volume(facts.pod):  # if it does, going back to three servers is the fix
+        yield from _scale_out_objections(spec, facts, live)
+
+
+def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
+    """Refuse if the running servers cannot be prepared for the spec's topology.
+
+    Raises:
+        ClusterError: There are none, or they are not fit for it.
+        SpecError: `spec.topology`.
+    """
+    if facts.stateful_set(spec) is None and facts.pod is None:
+        raise ClusterError(
+            "cluster.not_found",
+            f"namespace {spec.namespace} has no statefulset/{spec.name}",
+            why="--prepare works on the servers that run",
+            do="name their cluster with --context, and their environment with --env",
+        )
+    if objection := next(objections(spec, facts), None):
+        raise objection
+
+
+def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    move = members.next_move(facts.members)
+    if move.verb is Verb.BLOCKED:
+        yield ClusterError(
+            "cluster.not_serving",
+            f"{metadata.pod_name(spec)} cannot be made the only server now",
+            why=move.why,
+            do=f"{facts.commands.kubectl('get', 'pods')}    when they are ready, run this again; "
+            f"{sturdis()} doctor with topology: sentinel in the spec says why one is not",
+        )
+
+
+def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[SturdisError]:
+    commands, first = facts.commands, metadata.pod_name(spec)
+    secret = objects.closed(spec).access.password_secret
+    if hand_over.secret_of(live) != secret or facts.logins:
+        yield _refusal(
+            spec,
+            f"the new servers log in with secret/{secret}, whose passwords {first} does not have",
+            f"{commands.sturdis('apply')}    first with topology: single and access: "
+            f"{{passwordSecret: {secret}}}; when clients have the password, change topology",
+        )
+    if facts.has_archiver:
+        archiver = f"deployment/{pod_scripts.archive_name(spec)}"
+        then = "apply then creates one that follows a replica" if spec.archive.store else ""
+        yield _refusal(
+            spec,
+            f"{archiver} still follows the server, and sentinels would take it for a replica",
+            f"{commands.kubectl('delete', archiver)}    "
+            f"{then or 'ends the archiving'}; the archive stays",
+        )
+    if facts.pod and manifests.is_ready(facts.pod):
+        return
+    if facts.earlier_claims:
+        yield ClusterError(
+            "cluster.not_serving",
+            f"pod/{first} does not serve, and {facts.earlier_claims[0].name} has older data",
+            why="only a running server can show the new ones that their volumes are out of date",
+            do=f"{commands.sturdis('doctor')}    with topology: single says why; repair that first",
+        )
+    else:
+        yield ClusterError(
+            "cluster.not_serving",
+            f"pod/{first} is not ready, so the change to Sentinel could not finish",
+            why="the two new servers must copy its data before the rollout replaces it",
+            do=f"{commands.sturdis('doctor')}    with topology: single says why; fix that first",
+        )
+
+
+def _refuses_its_volume(pod: Manifest | None) -> bool:
+    """Return whether a pod refuses to start because it was scaled in without a hand-over."""
+    if pod is None or manifests.is_ready(pod):
+        return False
+    terminations = (
+        (status.get(state) or {}).get("terminated") or {}
+        for status in container_statuses(pod)
+        for state in ("state", "lastState")
+    )
+    return any(
+        hand_over.MEMBER_VOLUME in termination.get("message", "") for termination in terminations
+    )
+
+
+def _refusal(spec: Spec, why: str, do: str) -> SpecError:
+    what = f"statefulset/{spec.name} cannot become one with topology: {spec.topology}"
+    return SpecError("spec.topology", what, why=why, do=do)
+
+
+def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
+    """Yield the hand-over, or the resumption of failover, that must precede object changes."""
+    first = Ref(POD, metadata.pod_name(spec), spec.namespace)
+    if scales_in(spec, facts) and members.next_move(facts.members).verb is not Verb.DONE:
+        master = next(
+            (member.name for member in facts.members if member.role == "master"), first.name
+        )
+        role = "stays master" if master == first.name else f"takes over from {master} as master"
+        yield Step(Action.HAND_OVER, first, note=f"it {role}, and failover is suspended")
+    elif metadata.is_replicated(spec) and any(member.is_suspended for member in facts.members):
+        yield Step(Action.RESUME, first, note="failover was suspended for topology: single")
+
+
+def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Add the steps that a change of topology needs, and put all steps in a safe order.
+
+    The clients' Service never routes to a replica, even if `apply` is interrupted between steps.
+    """
+    ordered = list(steps)
+    clients = Ref(SERVICE, spec.name, spec.namespace)
+    stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
+    if is_changed(spec, facts):
+        # A container that restarts reads the new scripts, which need the new pod.
+        _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
+    if scales_in(spec, facts):
+        _move(ordered, clients, stateful_set, after=True)
+    for index, step in enumerate(tuple(ordered)):
+        is_rerouted = _changes(step, "spec.selector", "spec.internalTrafficPolicy")
+        if step.ref == clients and metadata.has_proxy(spec) and is_rerouted:
+            proxy = workload_ref(spec)
+            ordered.insert(index, Step(Action.AWAIT, proxy, note="before clients are sent to it"))
+    return (*server_steps(spec, facts), *ordered, *_leftovers(facts), *_claims(spec, facts))
+
+
+def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Reorder the steps so that the archiver's image is pulled before a new server is created.
+
+    An empty server waits for the archiver, so a wrong image would leave it hanging.
+    """
+    ordered = list(steps)
+    stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
+    is_new = any(step.ref == stateful_set and step.action is Action.CREATE for step in steps)
+    if is_new and spec.archive.store and facts.claim is None:  # with data it needs no archiver
+        archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
+        _move(ordered, archiver, stateful_set)
+        pulled = Step(Action.AWAIT, archiver, note="until its image is pulled")
+        ordered.insert([step.ref for step in ordered].index(stateful_set), pulled)
+    return tuple(ordered)
+
+
+def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Add steps that avoid a second failover in a rollout when the last pod is master.
+
+    Kubernetes replaces the last pod first. The first pod would become master, and fail over again
+    at its own turn. So the rollout is held back until the first pod has been replaced.
+    """
+    pod, roles = facts.pod, [member.role for member in facts.members]
+    if pod is None or roles != ["slave", "slave", "master"]:
+        return tuple(steps)
+    if not (manifests.is_ready(pod) and hand_over.hands_over(pod)):
+        return tuple(steps)
+    ordered: list[Step] = []
+    for step in steps:
+        is_rolled = step.ref.kind == STATEFUL_SET and _changes(step, "spec.template")
+        if is_rolled and step.action is Action.CHANGE and not is_changed(spec, facts):
+            wanted = step.manifest or {}
+            held = wanted | {"spec": wanted["spec"] | {"updateStrategy": {"type": "OnDelete"}}}
+            first = Ref(POD, metadata.pod_name(spec), spec.namespace)
+            note = "first, so that the master hands over only once"
+            ordered += [
+                replace(step, manifest=held, note="its rollout is held back"),
+                Step(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
+                Step(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
+                replace(step, changes=(), note="its rollout continues"),
+            ]
+        else:
+            ordered.append(step)
+    return tuple(ordered)
+
+
+def _move(steps: list[Step], ref: Ref, beside: Ref, *, after: bool = False) -> None:
+    moved = steps.pop([step.ref for step in steps].index(ref))
+    steps.insert([step.ref for step in steps].index(beside) + after, moved)
+
+
+def _changes(step: Step, *paths: str) -> bool:
+    return step.is_change and any(change.path.startswith(paths) for change in step.changes)
+
+
+def _leftovers(facts: Facts) -> Iterator[Step]:
+    for ref, live in reversed(list(facts.leftovers.items())):
+        if owners.is_ours(live):
+            uid = live["metadata"]["uid"]
+            yield Step(Action.REMOVE, ref, uid=uid, note="the spec no longer has it")
+
+
+def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
+    note = "its data is out of date: it is set aside, and the server copies the master"
+    if scales_in(spec, facts):
+        note = "no longer used, and yours to delete"
+    if is_changed(spec, facts):
+        yield from (Step(Action.KEEP, ref, note=note) for ref in facts.earlier_claims)
+
+
+def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+    """Yield the effects of a change of profile or topology, and that one node has a quorum."""
+    live = facts.stateful_set(spec)
+    if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
+        yield plain.SCRIPT_REMOVED
+    if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
+        yield "; ".join(crowded)
+    if scales_in(spec, facts):
+        yield hand_over.sentinel_clients_warning(spec)
+    elif scales_out(spec, facts) and not metadata.has_proxy(spec):
+        yield hand_over.plain_clients_warning(spec)
+    elif scales_out(spec, facts) and (notice := network.lost_node_notice(spec)):
+        yield notice
+
+
+def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
+    """Describe how long the steps pause writes; empty if no server or proxy restarts."""
+    notices = []
+    if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
+        notices.append(downtime.switch_notice(spec))
+    rolled = {step.ref for step in steps if _changes(step, "spec.template")}
+    is_replaced = Ref(STATEFUL_SET, spec.name, spec.namespace) in rolled or any(
+        step.action is Action.REPLACE or (step.action is Action.CREATE and _adopts_pod(step, facts))
+        for step in steps
+    )
+    if is_replaced and scales_out(spec, facts):
+        notices.append(downtime.scale_out_notice(spec))
+    elif is_replaced:
+        hands_over = facts.pod is not None and hand_over.hands_over(facts.pod)
+        notices.append(downtime.restart_notice(spec, hands_over=hands_over))
+    elif workload_ref(spec) in rolled or _replaces_proxy(spec, steps):
+        notices.append(downtime.PROXY_NOTICE)
+    return "; then ".join(notices)
+
+
+def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
+    """Return whether the proxy's Deployment makes way for its DaemonSet, or the reverse."""
+    of_proxy = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
+    removed = {step.ref.kind for step in of_proxy if step.action is Action.REMOVE}
+    return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})
+
+
+def _adopts_pod(step: Step, facts: Facts) -> bool:
+    """Return whether a step concerns a StatefulSet that will adopt an existing pod."""
+    return step.ref.kind == STATEFUL_SET and facts.pod is not None

@@ -1,0 +1,179 @@
+"""`connect`: find out how an application reaches a server, and whether it needs a password."""
+
+from dataclasses import replace
+from os import environ
+from typing import Any
+
+from msgspec import structs
+
+from sturdis.access.reach import sentinel
+from sturdis.access.reach.login import Identity, identify
+from sturdis.access.reach.server import enter, locate
+from sturdis.errors import AccessError, SturdisError, TargetError
+from sturdis.model.address import (
+    APPLICATION_PASSWORD_VARIABLE,
+    NO_FILES,
+    PASSWORD_VARIABLE,
+    Address,
+    Sentinels,
+)
+from sturdis.model.bullmq.connection import USERNAME_VARIABLE, Login
+from sturdis.model.manifests import STATEFUL_SET, Ref
+from sturdis.model.render import metadata, network, objects
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.model.spec import Spec, longest_script
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
+
+STARTUP_NODES = 3
+"""Nodes of a Redis Cluster that are printed; a client learns the others from any of them."""
+
+
+def find_login(
+    target: TargetRequest | ClusterRequest | str | None = None, spec: Spec | None = None
+) -> Login:
+    """Return how an application logs in to a server, which need not answer now.
+
+    A server that answers is asked whether it is a sentinel or a node of a Redis Cluster.
+
+    Args:
+        target: An address, or a deployment in a cluster; None: the running `up`.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+
+    Raises:
+        UsageError: The address is invalid.
+        TargetError: There is no target, or several; a sentinel watches several masters.
+        ClusterError: The cluster does not answer, or `cluster.no_pod`.
+    """
+    if isinstance(target, ClusterRequest):
+        return _in_cluster(target, spec or load_spec())
+    resolved = locate(target, reads_only=True)
+    if resolved.running is not None and not resolved.address.lone_user:
+        at = resolved.running.at
+        return _login(
+            resolved.address,
+            needs_password=at.password_required,
+            sentinels=at.sentinels,
+            longest_script=longest_script(resolved.running.spec),
+        )
+    try:
+        identity = identify(resolved.address)
+    except (AccessError, TargetError) as error:
+        return _unseen(resolved.address, error)
+    if identity.mode == "sentinel":
+        return _at_sentinel(resolved, identity)
+    server = enter(resolved, identity)
+    if server.kind == "cluster":
+        other_masters = (
+            at for at in server.masters if not server.address.reaches(at.host, at.port)
+        )
+        nodes = tuple(at.without_login() for at in (server.address, *other_masters))
+        return _login(server.address, cluster=nodes[:STARTUP_NODES])
+    notes: tuple[str, ...] = ()
+    if server.kind == "replica":
+        master = server.replica_of or "another server"
+        notes = (f"{server.name} is a replica of {master}; BullMQ needs the master, or a sentinel",)
+    return _login(server.address, sentinels=server.sentinels, notes=notes)
+
+
+def _login(address: Address, *, needs_password: bool = False, **topology: Any) -> Login:
+    needs_password = (
+        needs_password
+        or address.password is not None
+        or address.username is not None
+        or APPLICATION_PASSWORD_VARIABLE in environ
+    )
+    address = replace(address, password=None, password_offered=False)
+    return Login(address, needs_password, **topology)
+
+
+def _unseen(address: Address, error: SturdisError) -> Login:
+    """Return a login that assumes a single server, because the target could not be identified."""
+    note = (
+        f"{error.what}: {error.why}\n"
+        "This is the connection to a single server; whether it is a sentinel or a Redis Cluster "
+        "is unknown."
+    )
+    is_refused = isinstance(error, AccessError)
+    if is_refused:
+        note += f" Set {PASSWORD_VARIABLE}, or use --password-file, to find out."
+    address, notes = _settle_user(address)
+    return _login(address, needs_password=is_refused, notes=(note, *notes), is_assumed=True)
+
+
+def _settle_user(address: Address) -> tuple[Address, tuple[str, ...]]:
+    """Decide whether a lone word before the @ is the user; add a note if that is unclear."""
+    if not address.lone_user or address.password or APPLICATION_PASSWORD_VARIABLE in environ:
+        return address.with_lone_word_as_user(), ()
+    note = (
+        "the word before the @ may be a password, so it is not printed; "
+        f"if it is the user, put it in {USERNAME_VARIABLE}"
+    )
+    return address, (note,)
+
+
+def _at_sentinel(resolved: ResolvedTarget, identity: Identity) -> Login:
+    """Return the login through sentinels, whose master may be out of reach from here."""
+    is_open = identity.address.password is None and identity.address.username is None
+    try:
+        server = enter(resolved, identity)
+    except (AccessError, TargetError) as error:
+        group = sentinel.ask(resolved, identity.address).group  # raises if the group is unclear
+        is_refused = isinstance(error, AccessError)
+        address, notes = _settle_user(resolved.address if is_open else identity.address)
+        if not is_refused:
+            notes += (f"{error.what}; whether the master needs a password is unknown",)
+        address = replace(address, db=resolved.address.db)
+        return _login(
+            address, needs_password=is_refused, sentinels=group, open_sentinels=is_open, notes=notes
+        )
+    return _login(
+        server.address,
+        needs_password=not is_open,
+        sentinels=server.sentinels,
+        open_sentinels=is_open,
+    )
+
+
+def _by_sentinels(spec: Spec, secret: str) -> Login:
+    hosts = objects.pod_hosts(spec)
+    places = tuple(Address(host, SENTINEL_PORT) for host in hosts)
+    sentinels = Sentinels(metadata.master_name(spec), places)
+    return Login(
+        places[0],
+        needs_password=True,
+        secret=secret,
+        secret_key=metadata.PASSWORD_KEY,
+        sentinels=sentinels,
+        longest_script=longest_script(spec),
+    )
+
+
+def _in_cluster(target: ClusterRequest, spec: Spec) -> Login:
+    from sturdis.access.kubernetes import api, pod  # take long to import
+
+    with api.connect(target, spec) as (cluster, running):
+        secret = running.access.password_secret
+        if secret is None and not running.access.open:
+            # Read the Secret from the live StatefulSet, whoever applied it (Argo CD, for example).
+            # If there is none yet, `apply` will create a Secret.
+            live = cluster.get(Ref(STATEFUL_SET, running.name, running.namespace))
+            if live is None:
+                pod.find_pod(cluster, objects.place(running))
+            else:
+                secret = api.secret_of(live)
+        host, uses_tls = objects.client_host(running), running.access.tls_secret is not None
+        notes = tuple(filter(None, [network.lost_node_notice(running)]))
+        if metadata.is_replicated(running):
+            secret = secret or metadata.secret_name(running)
+            if not uses_tls:  # sentinels name the port without TLS; the proxy has both
+                return structs.replace(_by_sentinels(running, secret), notes=notes)
+        address = Address(host, TLS_PORT, tls=NO_FILES) if uses_tls else Address(host, REDIS_PORT)
+        return Login(
+            address,
+            secret is not None,
+            secret or "",
+            metadata.PASSWORD_KEY,
+            notes=notes,
+            longest_script=longest_script(running),
+        )

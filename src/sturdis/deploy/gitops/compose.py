@@ -1,0 +1,457 @@
+"""Renders a spec as a Compose file, whose services are derived from the Kubernetes containers.
+
+The file is self-contained: configuration and scripts are inline `configs`, and passwords are
+variables. Compose copies such configs into a container, so its root cannot be read-only.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import yaml
+from msgspec.structs import replace
+
+from sturdis.deploy.gitops import earlier, guards
+from sturdis.deploy.gitops.tree import COMPOSE, LOADER, RenderPlan
+from sturdis.errors import SpecError
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import archive, metadata, pod_scripts, task_pod, watch, workload, yamltext
+from sturdis.model.render.pod_scripts import ArchivePlace
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text import invocation, units
+
+SUMS = "compose.sha256"
+
+NOTE = "Written by {} from the spec; edit the spec, not this file."
+
+ENVIRONMENT = re.compile(r"# Written by sturdis render --as compose --env (\S+) ")
+
+SHADOWED = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
+"""Files that Compose no longer reads once there is a compose.yaml beside them."""
+
+LOOPBACK = "127.0.0.1"
+
+PASSWORDS = {
+    metadata.PASSWORD_KEY: "REDIS_PASSWORD",
+    metadata.EXPORTER_KEY: "REDIS_EXPORTER_PASSWORD",
+    metadata.STURDIS_KEY: "REDIS_STURDIS_PASSWORD",
+    metadata.PREVIOUS_KEY: "REDIS_PREVIOUS_PASSWORD",
+}
+"""Maps each key of the password Secret to the variable in .env that replaces it."""
+
+INSTALLATION = "REDIS_INSTALLATION"
+"""Variable that identifies the host to the archive, as the CA certificate identifies a cluster. It
+keeps a copy of the file on a laptop from writing into the production archive."""
+
+ARCHIVE_KEY = "STURDIS_KEY"
+"""Variable of .env that takes the place of the Secret of `archive.keySecret`."""
+
+BUCKET_VARIABLES = (
+    "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
+    "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL",
+)  # fmt: skip
+
+STORE_VARIABLES = {
+    "s3": BUCKET_VARIABLES,
+    "az": (
+        "AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_KEY",
+        "AZURE_STORAGE_SAS_TOKEN",
+    ),
+    "gs": ("GOOGLE_SERVICE_ACCOUNT_KEY",),
+}  # fmt: skip
+"""The variables that the archiver gets, by the scheme of its store."""
+
+ROLE = "sturdis/role"
+"""Label of each service, by which the server is found after the deployment was renamed."""
+
+ADVICE = {
+    "then sturdis apply": "render again, then docker compose up --detach",
+    "in that pod, with the claim at": "in that container, with the volume at",
+    "give the Secret $secret a value for it, then delete the pod": (
+        "give it a value in .env, then docker compose up --detach"
+    ),
+}
+"""Maps the Kubernetes advice in the scripts' error messages to its Compose equivalent."""
+
+Service = dict[str, Any]
+
+
+def model(spec: Spec) -> dict[str, Any]:
+    """Return the content of the Compose file.
+
+    It has no project name: merged into an application's file, that would rename its volumes.
+
+    Raises:
+        SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
+    """
+    _require_possible(spec)
+    config = None if metadata.is_plain(spec) else workload.config_map(spec)
+    files = {} if config is None else _files(spec, config)
+    pod = workload.stateful_set(spec, config)["spec"]["template"]["spec"]
+    server, exporter = pod["containers"]
+    services = {
+        spec.name: _server(spec, server, files),
+        f"{spec.name}-exporter": _exporter(spec, exporter, files),
+    }
+    configs = {
+        _config_name(spec, name): {"content": _escaped(text)} for name, text in files.items()
+    }
+    volumes: dict[str, Any] = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
+    volumes |= {name: _in_memory() for name in _server_memory(spec)}
+    if spec.archive.store:
+        services[pod_scripts.archive_name(spec)] = _archiver(spec, spec.archive.store)
+        configs |= {name: source for name, _target, source in _archiver_files(spec)}
+        if spec.archive.prove:
+            services[metadata.proof_name(spec)] = _proof(spec, server, files)
+            volumes |= {name: _in_memory() for name in _proof_memory(spec)}
+        services |= _tools(spec, server, services[pod_scripts.archive_name(spec)])
+        volumes[_engine_name(spec)] = {}
+    if spec.monitoring.watch.secret:
+        services[watch.name(spec)] = _watcher(spec)
+        volumes[watch.name(spec)] = {}
+    return {"services": services, "volumes": volumes} | ({"configs": configs} if configs else {})
+
+
+def text(spec: Spec, environment: str | None = None) -> str:
+    """Return the Compose file, whose first line names the environment; see `model`."""
+    option = f" --env {environment}" if environment else ""
+    note = NOTE.format(f"sturdis render --as compose{option}")
+    return yamltext.document(model(spec), note, compact=metadata.is_plain(spec))
+
+
+def warnings(spec: Spec) -> Iterator[str]:
+    """Yield warnings of a missing password, a too old image, and settings that Compose lacks."""
+    if spec.access.password_secret is None:
+        yield (
+            f"{spec.name} has no password, so its port is published on {LOOPBACK} only; "
+            "access: {passwordSecret: NAME} in the spec adds one (docs/compose.md)"
+        )
+    yield from guards.too_old(spec)
+    left_out = {
+        "monitoring.board": spec.monitoring.board.image,
+        "access.networkPolicy": spec.access.network_policy,
+        "storage.existingClaim": spec.storage.existing_claim,
+    }
+    for key in filter(left_out.get, left_out):
+        yield f"{key} applies to Kubernetes only, and is left out"
+
+
+def shadowing_warning(name: str) -> str:
+    """Return the warning for a file of `SHADOWED`."""
+    return (
+        f"docker compose reads {COMPOSE} instead of {name}; to use both, render into another "
+        f"folder with -o DIR, remove this {COMPOSE}, and add include: [DIR/{COMPOSE}] to {name}"
+    )
+
+
+def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str) -> RenderPlan:
+    """Add problems and warnings to the plan by comparing the spec with the existing file."""
+    try:
+        services = yaml.load(existing, Loader=LOADER)["services"]  # noqa: S506  a safe loader, in C
+        roles = {_role(service): service for service in services.values()}
+        name, image = roles["server"]["container_name"], str(roles["server"]["image"])
+    except earlier.UNREADABLE:
+        return plan  # missing, or edited by hand, which the plan already reports
+    problems = []
+    if environment is None and (recorded := ENVIRONMENT.match(existing)):
+        problems.append(
+            f"{COMPOSE} was rendered with --env {recorded[1]}; pass that again, or it loses the "
+            "settings of that environment"
+        )
+    if name != _unique_name(spec):
+        problems.append(
+            f"the name or namespace has changed, so the server would start on a new, empty volume; "
+            f"the jobs are in {name}-data, and {guards.MIGRATE}"
+        )
+    if "archiver" in roles and not spec.archive.store:
+        plan = replace(plan, warnings=(*plan.warnings, guards.ARCHIVER_REMOVED))
+    plan = replace(plan, problems=tuple(problems))
+    return guards.with_images_judged(plan, image, specs.engine_image(spec))
+
+
+def _role(service: Service) -> str | None:
+    return labels.get(ROLE) if isinstance(labels := service.get("labels"), dict) else None
+
+
+def _require_possible(spec: Spec) -> None:
+    reasons = {
+        "topology: sentinel": (
+            metadata.is_replicated(spec),
+            "three servers on one host fail together",
+        ),
+        "access.tlsSecret": (spec.access.tls_secret, "the certificate is in a Kubernetes Secret"),
+    }
+    for setting, (is_set, why) in reasons.items():
+        if is_set:
+            raise SpecError(
+                "spec.invalid",
+                f"{setting} cannot be rendered for Compose",
+                why=why,
+                do="remove it from the spec, or choose an environment without it: --env NAME",
+            )
+
+
+def _unique_name(spec: Spec) -> str:
+    """Return the name of the server's container, with which that of its volume begins.
+
+    Neither depends on the project's folder, so the data survive a move. A second project with the
+    same spec fails on the container's name, instead of running two servers on one volume.
+    """
+    return f"sturdis-{spec.namespace}.{spec.name}"
+
+
+def _volume(spec: Spec) -> str:
+    return f"{spec.name}-data"
+
+
+def _files(spec: Spec, config: Manifest) -> dict[str, str]:
+    """Return the files of the ConfigMap, with the addresses and the advice of Compose."""
+    files: dict[str, str] = dict(config["data"])
+    offline = (
+        f"docker compose stop {spec.name}, then docker compose run --rm --entrypoint sh {spec.name}"
+    )
+    files[workload.START] = _reassigned(
+        files[workload.START], offline=offline, repair="sturdis repair (docs/compose.md)"
+    )
+    if spec.archive.store:
+        archiver = pod_scripts.archive_name(spec)
+        place = ArchivePlace(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
+        files[workload.RESTORE] = _reassigned(
+            pod_scripts.restore_script(spec, place), archive_log=f"docker compose logs {archiver}"
+        )
+    for name in files.keys() & {workload.START, workload.RESTORE}:
+        for in_a_cluster, advice in ADVICE.items():
+            files[name] = files[name].replace(in_a_cluster, advice)
+    return files
+
+
+def _reassigned(script: str, **values: str) -> str:
+    """Return a script with other values for variables at its top."""
+    for name, value in values.items():
+        script = re.sub(rf"(?m)^{name}='.*'$", f"{name}='{value}'", script, count=1)
+    return script
+
+
+def _escaped(text: str) -> str:
+    """Escape `$`, so that Compose does not interpolate the text."""
+    return text.replace("$", "$$")
+
+
+def _required(variable: str) -> str:
+    return f"${{{variable}:?set it in .env, see docs/compose.md}}"
+
+
+def _service(spec: Spec, container: Manifest, role: str, user: int = workload.USER) -> Service:
+    """Return the fields that all services share, derived from a Kubernetes container."""
+    limits = container["resources"]["limits"]
+    memory = units.parse_bytes(limits["memory"])
+    environment = {variable["name"]: _variable(variable) for variable in container.get("env", ())}
+    return {
+        "image": container["image"],
+        "restart": "unless-stopped",
+        "init": True,
+        "user": f"{user}:{user}",
+        "cap_drop": ["ALL"],
+        "security_opt": ["no-new-privileges:true"],
+        "mem_limit": memory,
+        "memswap_limit": memory,  # no swap
+        **({"cpus": specs.millicores(limits["cpu"]) / 1000} if "cpu" in limits else {}),
+        "labels": {ROLE: role, **spec.labels},
+        **({"environment": environment} if environment else {}),
+    }
+
+
+def _variable(variable: Manifest) -> str:
+    if "value" in variable:
+        return _escaped(variable["value"])
+    source = variable["valueFrom"]["secretKeyRef"]
+    name = PASSWORDS[source["key"]]
+    return f"${{{name}:-}}" if source.get("optional") else _required(name)
+
+
+def _config_name(spec: Spec, file: str) -> str:
+    return f"{spec.name}-{file}"
+
+
+def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
+    """Mount files into a service. Their digest is a label, so a change recreates the container."""
+    if not files:
+        return service
+    digest = {workload.CONFIG_DIGEST: workload.config_digest({"data": files})}
+    configs = [
+        {"source": _config_name(spec, name), "target": f"{metadata.CONFIG_FOLDER}/{name}"}
+        for name in files
+    ]
+    return service | {"labels": service["labels"] | digest, "configs": configs}
+
+
+def _in_memory() -> dict[str, Any]:
+    """Return a volume that is a tmpfs of the server's user.
+
+    In a service's own `tmpfs`, podman refuses `uid`, and runc before 1.1.8 forgets `mode` when the
+    container restarts, so that the server could not start again.
+    """
+    options = f"uid={workload.USER},gid={workload.USER},mode=0700"
+    return {"driver_opts": {"type": "tmpfs", "device": "tmpfs", "o": options}}
+
+
+def _memory_mounts(service: str, *folders: str) -> dict[str, str]:
+    """Return the names of a service's volumes in memory, each with its mount."""
+    names = {folder: f"{service}-tmpfs{folder.replace('/', '-')}" for folder in folders}
+    return {name: f"{name}:{folder}" for folder, name in names.items()}
+
+
+def _server_memory(spec: Spec) -> dict[str, str]:
+    return {} if metadata.is_plain(spec) else _memory_mounts(spec.name, metadata.RUN_FOLDER)
+
+
+def _proof_memory(spec: Spec) -> dict[str, str]:
+    return _memory_mounts(metadata.proof_name(spec), metadata.RUN_FOLDER, metadata.DATA_FOLDER)
+
+
+def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+    command = container["command"]
+    if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
+        restore = workload.restore_container(spec)["command"]
+        command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
+    ready, started = container["readinessProbe"], container["startupProbe"]
+    address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
+    service = _service(spec, container, "server") | {
+        "container_name": _unique_name(spec),
+        "entrypoint": [_escaped(word) for word in command],
+        "ports": [f"{address}:${{REDIS_PUBLISH_PORT:-{REDIS_PORT}}}:{REDIS_PORT}"],
+        "volumes": [f"{_volume(spec)}:{metadata.DATA_FOLDER}", *_server_memory(spec).values()],
+        "stop_grace_period": f"{round(liveness.STOP_SECONDS)}s",
+        "healthcheck": {
+            "test": ["CMD", *ready["exec"]["command"]],
+            "interval": f"{ready['periodSeconds']}s",
+            "timeout": f"{ready['timeoutSeconds']}s",
+            "retries": ready["failureThreshold"],
+            "start_period": f"{started['failureThreshold'] * started['periodSeconds']}s",
+        },
+    }
+    return _with_files(spec, service, files)
+
+
+def _exporter(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+    """Return the exporter, whose metrics have no password and so stay on loopback."""
+    service = _service(spec, container, "exporter")
+    service["environment"]["REDIS_ADDR"] = f"redis://{spec.name}:{REDIS_PORT}"
+    published = spec.monitoring.exporter.port or ""
+    service["ports"] = [f"{LOOPBACK}:{published}:{workload.exporter_port(spec)}"]
+    scripts = {name: text for name, text in files.items() if name.endswith(".lua")}
+    return _with_files(spec, service, scripts)
+
+
+def _archiver(spec: Spec, store: str) -> Service:
+    pod = archive.objects(spec, store)["archive.yaml"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    *options, _server_in_the_cluster, _store = container["args"]
+    service = _with_archive(spec, _service(spec, container, "archiver", archive.USER), store)
+    return service | {"command": [*options, _address(spec), _escaped(store)]}
+
+
+def _address(spec: Spec) -> str:
+    user = f"{STURDIS.name}@" if spec.access.password_secret else ""
+    return f"redis://{user}{spec.name}:{REDIS_PORT}"
+
+
+def _with_archive(spec: Spec, service: Service, store: str) -> Service:
+    """Return a service with the variables and files that open the archive."""
+    variables = STORE_VARIABLES.get(store.partition(":")[0], BUCKET_VARIABLES)
+    return service | {
+        # A variable without a value is passed on if it is set.
+        "environment": dict.fromkeys(variables) | service.get("environment", {}),
+        "configs": [{"source": name, "target": path} for name, path, _ in _archiver_files(spec)],
+    }
+
+
+def _watcher(spec: Spec) -> Service:
+    """Return the `watch` service. Its status page needs a password: other containers reach it."""
+    service = _service(spec, watch.container(spec), "watch", archive.USER)
+    del service["environment"][invocation.POD_NAMESPACE]
+    service["environment"] |= {
+        "STURDIS_NOTIFY": _required("STURDIS_NOTIFY"),
+        "STURDIS_HEARTBEAT": None,
+        "STURDIS_WATCH_PASSWORD": _required("STURDIS_WATCH_PASSWORD"),
+        invocation.COMMAND: f"docker compose exec {watch.name(spec)} sturdis",
+    }
+    if spec.archive.store:
+        service = _with_archive(spec, service, spec.archive.store)
+        service["environment"][invocation.COMMAND] = f"docker compose run --rm {spec.name}-tools"
+    return service | {
+        "command": [*map(_escaped, watch.arguments(spec, _address(spec), "0.0.0.0"))],  # noqa: S104
+        "ports": [f"{LOOPBACK}:${{WATCH_PUBLISH_PORT:-{watch.PORT}}}:{watch.PORT}"],
+        "volumes": [f"{watch.name(spec)}:{watch.STATE}"],
+    }
+
+
+def _engine_name(spec: Spec) -> str:
+    return f"{spec.name}-engine"
+
+
+def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
+    """Return the service for `docker compose run`, and one that copies the server binary for it.
+
+    A restore loads the data into a scratch server. That takes the deployment's own release, and
+    more memory than the archiver has. Their profile keeps both out of `up`.
+    """
+    engine, on_demand = _engine_name(spec), {"profiles": ["tools"], "restart": "no"}
+    copy = _service(spec, server | {"env": ()}, "engine", user=0)  # a new volume belongs to root
+    copy |= on_demand | {
+        "entrypoint": ["sh", "-c", _escaped(pod_scripts.copy_server_script(task_pod.ENGINE))],
+        "network_mode": "none",
+        "volumes": [f"{engine}:{task_pod.ENGINE}"],
+    }
+    memory = copy["mem_limit"] + archiver["mem_limit"]
+    tools = archiver | on_demand
+    tools |= {
+        "command": ["--help"],
+        "labels": archiver["labels"] | {ROLE: "tools"},
+        "mem_limit": memory,
+        "memswap_limit": memory,
+        "depends_on": {engine: {"condition": "service_completed_successfully"}},
+        "volumes": [f"{engine}:{task_pod.ENGINE}:ro"],
+    }
+    return {engine: copy, f"{spec.name}-tools": tools}
+
+
+def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
+    """Yield the name, the path in the container and the source of each file of the archiver."""
+    owner = {"content": _required(INSTALLATION)}
+    yield _config_name(spec, "installation"), f"{archive.CLUSTER}/ca.crt", owner
+    if name := spec.archive.ca_secret:
+        yield _config_name(spec, "store-ca"), f"{archive.STORE_CA}/ca.crt", {"file": f"{name}.crt"}
+    if spec.archive.key_secret:
+        # From .env: a file of age-keygen is mounted with mode 0600, which the user cannot read.
+        yield (
+            _config_name(spec, "archive-key"),
+            archive.KEY_FILE,
+            {"content": _required(ARCHIVE_KEY)},
+        )
+
+
+def _proof(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+    """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time.
+
+    The first one runs soon after the start.
+    """
+    minute, hour = map(int, archive.PROOF_TIME.split()[:2])
+    day = round(liveness.DAY_SECONDS)
+    wait = f"{day} - ($(date +%s) - {3600 * hour + 60 * minute}) % {day}"
+    prove = " ".join(workload.restore_container(spec)["command"])
+    loop = (
+        f"pause={archive.FIRST_PROOF_SECONDS}; while sleep $pause; do "
+        f"timeout {pod_scripts.PROOF_SECONDS} {prove} prove; pause=$(({wait})); done"
+    )
+    service = _service(spec, container, "proof")
+    service |= {
+        "entrypoint": ["sh", "-c", _escaped(loop)],
+        "environment": service.get("environment", {}) | {"POD_IP": metadata.proof_name(spec)},
+        "volumes": [*_proof_memory(spec).values()],
+    }
+    return _with_files(spec, service, files)

@@ -1,0 +1,159 @@
+"""Finds the changes of a tree or a chart after which the server would not get its data."""
+
+import re
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.deploy.gitops import chart, earlier, tree
+from sturdis.deploy.gitops.tree import RenderPlan
+from sturdis.model import servers
+from sturdis.model import spec as specs
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import hand_over, metadata, objects, plain, workload
+from sturdis.model.render.narrowing import narrowing_warnings
+from sturdis.model.servers import MoveVerdict
+from sturdis.model.spec import Spec
+from sturdis.model.spec.file import SpecFile
+from sturdis.text.invocation import sturdis
+
+MIGRATE = f"{sturdis()} migrate moves them (docs/migrate.md)"
+
+ENVIRONMENT_FILE = re.compile(
+    r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
+)
+
+ARCHIVER_REMOVED = "the archiver is removed, so the backups stop; archive.store keeps it"
+
+
+class _Server(Struct, frozen=True):
+    """The parts of a StatefulSet on which its data depend."""
+
+    place: str
+    """The StatefulSet as NAMESPACE/NAME."""
+    claim: str
+    """The claim of the first pod."""
+    creates_claim: bool
+    image: str
+    is_archived: bool
+    has_sentinels: bool
+    is_plain: bool
+
+
+def checked(
+    plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.Tree
+) -> RenderPlan:
+    """Add problems and warnings to the plan by comparing each environment with its old files."""
+    name, is_chart = file.base.spec.name, plan.sums_path == chart.sums_path(file)
+    deployments = dict(file.environments) or {chart.BASE: file.base}
+    pairs = [(environment, environment) for environment in deployments]
+    old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
+    if old and new and old != new:
+        pairs.append((old, new))
+        switched = f"the environment changes from {old} to {new}; --env or gitops.environment"
+        plan = replace(plan, warnings=(*plan.warnings, f"{switched} selects it"))
+    for old, new in pairs:
+        spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
+        before = _server(earlier.stateful_set(name, old, found))
+        after = _server(objects.deployment(spec)["statefulset.yaml"]) if before else None
+        if before and after:
+            plan = _with_data_checked(plan, label, before, after)
+            if is_chart or old != new:  # `tree.plan` has judged the images of each overlay
+                plan = with_images_judged(plan, before.image, after.image, f"{label}: ")
+        if before and is_chart:
+            policy = earlier.of_chart(name, old, found).get("NetworkPolicy")
+            plan = replace(plan, warnings=(*plan.warnings, *narrowing_warnings(spec, policy)))
+    return replace(plan, warnings=tuple(dict.fromkeys(plan.warnings)))
+
+
+def with_images_judged(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
+    """Add a problem if the new image cannot read the old one's data, or a note if it is risky."""
+    move = servers.judge(old, new)
+    if move.verdict is MoveVerdict.FORBIDDEN:
+        return replace(plan, problems=(*plan.problems, f"{prefix}{move.why}"))
+    return replace(plan, notes=(*plan.notes, f"{prefix}{move.why}")) if move.why else plan
+
+
+def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderPlan:
+    """Return the plan of a new tree or chart, with a problem if its spec had another name.
+
+    Args:
+        plan: The plan.
+        origin: The path of the spec, as the checksum file records it.
+        others: The checksum file's text of each sibling deployment, by its folder.
+    """
+    for folder, sums in others.items():
+        if origin and tree.origin_of(sums) == origin:
+            problem = (
+                f"this spec was rendered as {folder}; under another name a second server starts "
+                f"on a new, empty volume, and the jobs stay with the first; {MIGRATE}"
+            )
+            plan = replace(plan, problems=(*plan.problems, problem))
+        elif not tree.origin_of(sums):
+            warning = f"if this replaces {folder}, the jobs stay with that server; {MIGRATE}"
+            plan = replace(plan, warnings=(*plan.warnings, warning))
+    return plan
+
+
+def removed_environments(plan: RenderPlan) -> Iterator[str]:
+    """Yield a problem for each environment whose overlay, or file in the chart, is removed."""
+    for change in plan.changes:
+        if change.new is None and (match := ENVIRONMENT_FILE.search(change.path)):
+            name = match[1] or match[2]
+            yield (
+                f"the environment {name} is removed, since the spec does not list it; to keep it, "
+                f"add {name}: {{}} below environments"
+            )
+
+
+def too_old(*deployments: Spec) -> Iterator[str]:
+    """Yield a warning for each image that is too old to start."""
+    for image in dict.fromkeys(map(specs.engine_image, deployments)):
+        if (server := servers.server_of(image)) and server.version < servers.OLDEST:
+            yield f"{image} will refuse to start: set engine.image to Redis 7.0 or newer, or Valkey"
+
+
+def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Server) -> RenderPlan:
+    if before.is_archived and not after.is_archived:
+        plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED}"))
+    if before.has_sentinels != after.has_sentinels and before.is_plain != after.is_plain:
+        problem = f"{label}: {plain.NO_TOPOLOGY_CHANGE}; {plain.CHANGE_IN_TWO_STEPS}"
+        plan = replace(plan, problems=(*plan.problems, problem))
+    elif after.is_plain and not before.is_plain:
+        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
+    if before.place != after.place:
+        change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
+    elif after.creates_claim and before.claim != after.claim:
+        change = f"the claim becomes {after.claim}, so a sync would"
+    else:
+        return plan
+    problem = (
+        f"{label}: {change} start one on another volume; the jobs are in the claim "
+        f"{before.claim}, and {MIGRATE}"
+    )
+    return replace(plan, problems=(*plan.problems, problem))
+
+
+def _server(stateful_set: Manifest | None) -> _Server | None:
+    if stateful_set is None:
+        return None
+    try:
+        meta, pod = stateful_set["metadata"], stateful_set["spec"]["template"]["spec"]
+        templates = stateful_set["spec"].get("volumeClaimTemplates", ())
+        claims = [f"{template['metadata']['name']}-{meta['name']}-0" for template in templates]
+        for volume in pod.get("volumes", ()):
+            if source := volume.get("persistentVolumeClaim"):
+                claims += [source["claimName"]]
+        init_containers = [container["name"] for container in pod.get("initContainers", ())]
+        return _Server(
+            place=f"{meta['namespace']}/{meta['name']}",
+            claim=claims[0],
+            creates_claim=bool(templates),
+            image=str(pod["containers"][0]["image"]),
+            has_sentinels=hand_over.has_sentinels(stateful_set),
+            is_plain=not workload.has_start_script(stateful_set),
+            is_archived=metadata.RESTORING in init_containers,
+        )
+    except earlier.UNREADABLE:
+        return None

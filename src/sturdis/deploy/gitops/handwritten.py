@@ -1,0 +1,56 @@
+"""Finds a deployment that was written by hand where the tree is rendered for the first time."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+import yaml
+
+from sturdis.deploy.gitops import earlier, tree
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import ref_of
+from sturdis.model.render import hand_over, objects
+from sturdis.model.render.metadata import MANAGED_BY, MANAGER
+from sturdis.model.spec import Spec
+
+DEPLOYERS = ("Application", "StatefulSet", "Deployment")
+"""Kinds that show a deployment; the Application may deploy another folder."""
+
+NEVER_PRUNED = ("Application", "Namespace", "Kustomization")
+
+
+def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[str]:
+    """Yield why a sync of the new tree would cut clients off, with the steps that work.
+
+    Args:
+        spec: The deployment that the Application selects.
+        texts: The existing YAML files of the deployment's folder, and that of its Application.
+        commands: Builds the command lines for that deployment.
+    """
+    theirs = list(_objects(texts))
+    deployers = [labels for kind, _name, labels in theirs if kind in DEPLOYERS]
+    if not deployers or any(labels.get(MANAGED_BY) == MANAGER for labels in deployers):
+        return
+    ours = {str(ref_of(manifest)) for manifest in objects.deployment(spec).values()}
+    names = {f"{kind.lower()}/{name}" for kind, name, _labels in theirs if kind not in NEVER_PRUNED}
+    steps = [f"{commands.sturdis('apply', '--prepare')}    checks that the jobs will be found"]
+    if pruned := sorted(names - ours):
+        keep = commands.kubectl("annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false")
+        steps.append(f"{keep}    or the sync deletes these, also a claim with its data")
+    hand_in = f", then: kubectl apply -f {tree.APPS}/{spec.name}.yaml" * spec.gitops.application
+    steps.append(f"render with --yes, commit and push{hand_in}")
+    steps += hand_over.takeover_steps(spec, commands)
+    yield (
+        f"{tree.APPS}/{spec.name} is a deployment that render did not write. Kubernetes cannot "
+        "change the selector of its StatefulSet, so a sync alone would cut its clients off. These "
+        "steps restart it once, and keep its jobs:"
+        + "".join(f"\n  {number}. {step}" for number, step in enumerate(steps, 1))
+    )
+
+
+def _objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
+    """Yield the kind, name and labels of each object."""
+    for text in texts:
+        with suppress(*earlier.UNREADABLE):  # as is a kustomization, or a JSON patch
+            for document in filter(None, yaml.load_all(text, Loader=tree.LOADER)):
+                meta = document["metadata"]
+                yield str(document["kind"]), str(meta["name"]), dict(meta.get("labels") or {})

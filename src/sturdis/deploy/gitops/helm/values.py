@@ -1,0 +1,89 @@
+"""The settings of the spec that the chart takes as values, and their JSON Schema."""
+
+from typing import Any
+
+import msgspec
+
+from sturdis.model import spec as specs
+from sturdis.model.render import objects
+from sturdis.model.spec import Spec, overrides, rules
+
+IMAGES = ("engine.image", "monitoring.exporter.image", "tools.image", "proxy.image")
+
+KEYS = (
+    *IMAGES,
+    "memory.limit", "memory.maxmemory",
+    "storage.class", "storage.size",
+    "access.passwordSecret",
+    "pod.cpu", "pod.cpuLimit", "pod.nodeSelector", "pod.tolerations", "pod.affinity",
+    "pod.priorityClass", "pod.pullSecrets", "pod.lostNodeSeconds",
+    "labels", "annotations",
+    "monitoring.serviceMonitor", "monitoring.rules", "monitoring.dashboard",
+    "monitoring.thresholds.connections", "monitoring.thresholds.memoryPercent",
+    "monitoring.thresholds.waitingJobs",
+    "failover.longestScriptSeconds",
+)  # fmt: skip
+"""The chart's values. Each has the name and the meaning of a key of the spec."""
+
+NEVER_NULL = (*IMAGES, "access.passwordSecret")
+"""Values that cannot be null, since that would remove the server's password or a workload."""
+
+DIALECT = "http://json-schema.org/draft-07/schema#"
+"""The newest JSON Schema draft that every Helm 3 reads."""
+
+Schema = dict[str, Any]
+
+
+def defaults(spec: Spec) -> overrides.Settings:
+    """Return the default of each Helm value, which is the spec's setting."""
+    settings = {
+        **overrides.settings(objects.closed(spec)),
+        "engine.image": specs.engine_image(spec),
+    }
+    return {key: settings[key] for key in KEYS}
+
+
+def schema() -> Schema:
+    """Return values.schema.json, which has the spec's constraints and refuses other keys."""
+    whole = msgspec.json.schema(Spec)
+    root = _section_schema(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
+    root["properties"] |= {
+        "environment": {"type": ["string", "integer"], "description": "Environment of the spec."},
+        "global": {"type": "object", "description": "Helm passes it to every subchart; unused."},
+        "enabled": {"type": "boolean", "description": "For `condition` in a parent chart."},
+    }
+    return {"$schema": DIALECT, **root}
+
+
+def _inlined(node: Any, definitions: Schema) -> Any:
+    """Return a schema without references, and without defaults: those are in the spec."""
+    if isinstance(node, list):
+        return [_inlined(item, definitions) for item in node]
+    if not isinstance(node, dict):
+        return node
+    if "$ref" in node:
+        return _inlined(definitions[node["$ref"].rpartition("/")[2]], definitions)
+    kept = (key for key in node if key not in {"default", "title", "required"})
+    return {key: _inlined(node[key], definitions) for key in kept}
+
+
+def _section_schema(section: Schema, prefix: str) -> Schema:
+    """Return the schema of a section with only those keys that are values."""
+    properties = {}
+    for name, schema in section["properties"].items():
+        key = f"{prefix}{name}"
+        if key in KEYS:
+            properties[name] = _value_schema(key, schema)
+        elif any(value.startswith(f"{key}.") for value in KEYS):
+            properties[name] = _section_schema(schema, f"{key}.")
+    return {"type": "object", "additionalProperties": False, "properties": properties}
+
+
+def _value_schema(key: str, schema: Schema) -> Schema:
+    if key in NEVER_NULL and "anyOf" in schema:
+        (form,) = (branch for branch in schema.pop("anyOf") if branch != {"type": "null"})
+        return {**schema, **form}
+    if key == "pod.affinity":
+        known = {name: {"type": "object"} for name in rules.AFFINITIES}
+        return schema | {"properties": known, "additionalProperties": False}
+    return schema

@@ -1,0 +1,67 @@
+"""Warns of the steps needed before a change of `topology`, or an unsafe restart, is pushed."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from sturdis.deploy.gitops import chart, earlier
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import downtime, hand_over, metadata, network, objects, workload
+from sturdis.model.spec import Spec
+from sturdis.model.spec.file import SpecFile
+
+RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
+
+
+def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
+    """Yield a warning for each deployment that needs `apply --prepare`, by its existing files.
+
+    Args:
+        file: The spec.
+        found: The existing files of the tree or the chart: path to text.
+        commands: Builds the command lines that messages suggest for the spec.
+    """
+    for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
+        before = earlier.stateful_set(file.base.spec.name, name, found)
+        spec = objects.closed(deployment.spec)
+        chosen = ("--env", name) if file.environments else ()
+        prepare = commands.sturdis("apply", "--prepare", *chosen)
+        with suppress(*earlier.UNREADABLE):  # edited by hand, which the plan already reports
+            if before and metadata.is_rendered(before):
+                for warning in _deployment_warnings(spec, before, prepare):
+                    yield f"{name}: {warning}"
+
+
+def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
+    if not workload.survives_torn_write(before):
+        yield (
+            "if this server has ever started after a torn write, its restart could run finished "
+            f"jobs again. Before you push: {prepare}"
+        )
+    if hand_over.has_sentinels(before) == metadata.is_replicated(spec):
+        return
+    secret_before = hand_over.secret_of(before)
+    first, secret = metadata.pod_name(spec), spec.access.password_secret
+    if metadata.is_replicated(spec):
+        yield (
+            f"one server becomes three, and {downtime.scale_out_notice(spec)}. Before you push, "
+            f"check the running server: {prepare}    ({RUNBOOK})"
+        )
+        if secret != secret_before:
+            yield (
+                f"do not push this: the new servers could not log in to {first}. First deploy "
+                f"topology: single with access: {{passwordSecret: {secret}}}"
+            )
+        if not metadata.has_proxy(spec):
+            yield hand_over.plain_clients_warning(spec)
+        if notice := network.lost_node_notice(spec):
+            yield notice
+        return
+    yield (
+        f"three servers become one. A plain sync stops the master, whose last jobs {first} may "
+        f"lack, so {first} would refuse to start. Before you push: {prepare}    ({RUNBOOK})"
+    )
+    yield hand_over.sentinel_clients_warning(spec)
+    if secret is None and not spec.access.open:
+        kept = f"access: {{passwordSecret: {secret_before}}}"
+        yield f"the server loses its password; to keep it, add {kept} to the spec"

@@ -1,0 +1,553 @@
+"""Plans a volume expansion from the cluster's state, so a rerun completes an interrupted one.
+
+    claim requests less         grow it
+    volume has less             wait until it has grown
+    template requests less      re-create the StatefulSet, whose pod keeps running
+    pod without StatefulSet     re-create the one that it came from
+
+Steps that are done already are skipped. The claim comes first: if the storage cannot grow, that
+must show while the StatefulSet is still unchanged.
+"""
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sturdis.access.kubernetes import owners as kubernetes_owners
+from sturdis.access.kubernetes.progress import is_observed
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, latest
+from sturdis.deploy.apply import objections, plan
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.plan import Action, Plan, Step
+from sturdis.deploy.apply.takeover import VOLUME
+from sturdis.deploy.gitops import tree
+from sturdis.errors import ClusterError
+from sturdis.model import manifests
+from sturdis.model import spec as specs
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import CLAIM, LAST_APPLIED, POD, STATEFUL_SET, Change, Manifest, Ref
+from sturdis.model.render import metadata
+from sturdis.model.render.downtime import restart_notice
+from sturdis.model.spec import Spec
+from sturdis.model.spec.file import SpecFile
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+ON_A_NODE = "FileSystemResizePending"
+"""Condition of a claim whose volume has grown, and whose file system a kubelet has yet to grow."""
+
+AT_THE_STORAGE = "Resizing"
+"""Condition of a claim whose volume is being grown (Kubernetes API, PersistentVolumeClaim)."""
+
+
+def asked_bytes(claim: Manifest) -> int:
+    """Return the size that a PVC requests, in bytes."""
+    return units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+
+
+def actual_bytes(claim: Manifest) -> int:
+    """Return a PVC's actual capacity in bytes; 0 if unknown."""
+    capacity = (claim.get("status") or {}).get("capacity") or {}
+    return units.parse_bytes(capacity.get("storage", "0"))
+
+
+def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
+    """Return the conditions that hold, by their type."""
+    conditions = (claim.get("status") or {}).get("conditions") or ()
+    return {
+        condition["type"]: condition
+        for condition in conditions
+        if condition.get("status") == "True"
+    }
+
+
+def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
+    """Return whether a claim has the wanted size.
+
+    Without a pod, its file system grows when the next one starts, which is enough.
+    """
+    waits_for_a_pod = pod is None and ON_A_NODE in claim_conditions(claim)
+    return actual_bytes(claim) >= wanted or (asked_bytes(claim) >= wanted and waits_for_a_pod)
+
+
+def template_size(stateful_set: Manifest) -> int:
+    """Return the bytes that a StatefulSet's `data` claim template requests; 0 without one."""
+    for template in stateful_set["spec"].get("volumeClaimTemplates") or ():
+        if template["metadata"]["name"] == VOLUME:
+            return asked_bytes(template)
+    return 0
+
+
+PATCH = "$patch"
+"""Key that a revision adds to its template (Kubernetes, ControllerRevision)."""
+
+
+def grown_set(live: Manifest, wanted: int) -> Manifest:
+    """Return a StatefulSet with another size in its claim template, ready to be applied.
+
+    Args:
+        live: The StatefulSet.
+        wanted: Size of the volume, in bytes.
+    """
+    meta = live["metadata"]
+    annotations = dict(meta.get("annotations") or {})
+    annotations.pop(LAST_APPLIED, None)
+    kept: Manifest = {"name": meta["name"], "namespace": meta["namespace"]}
+    kept |= {"labels": meta["labels"]} if meta.get("labels") else {}
+    kept |= {"annotations": annotations} if annotations else {}
+    spec: Manifest = _without_nulls(copy.deepcopy(live["spec"]))
+    if templates := spec.get("volumeClaimTemplates"):
+        spec["volumeClaimTemplates"] = [_claim(template, wanted) for template in templates]
+    return {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": kept, "spec": spec}
+
+
+def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
+    """Return the StatefulSet to create for a pod whose StatefulSet was deleted.
+
+    Args:
+        rendered: The StatefulSet of the spec.
+        template: The template that the pod was created from; None: not known.
+    """
+    if template is None:
+        return rendered
+    kept = {key: value for key, value in _without_nulls(template).items() if key != PATCH}
+    return rendered | {"spec": rendered["spec"] | {"template": kept}}
+
+
+def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
+    """Return what else the spec changes in the pod, which is left to `apply`.
+
+    Args:
+        rendered: The StatefulSet of the spec.
+        made: The StatefulSet that is applied.
+    """
+    wanted, kept = rendered["spec"]["template"], made["spec"]["template"]
+    return tuple(item.path for item in manifests.drift(wanted, kept, ("spec", "template")))
+
+
+def _claim(template: Manifest, wanted: int) -> Manifest:
+    """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
+    meta, spec = template["metadata"], copy.deepcopy(template["spec"])
+    if meta["name"] == VOLUME:
+        spec["resources"]["requests"]["storage"] = units.canonical_bytes(wanted)
+    return {"metadata": meta, "spec": spec}
+
+
+def _without_nulls(value: Any) -> Any:
+    """Return a value without the nulls that the API server adds."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(child) for key, child in value.items() if child is not None}
+    if isinstance(value, list):
+        return [_without_nulls(item) for item in value]
+    return value
+
+
+REQUEST = "spec.resources.requests.storage"
+
+
+@dataclass(frozen=True)
+class GrowPlan:
+    """The plan of a volume expansion."""
+
+    commands: Commands
+    """Builds the command lines that messages suggest for the deployment."""
+    size: str
+    """Wanted size of the volume."""
+    claim: Step | None
+    """The step that resizes the PVC; None if it already requests that size."""
+    waits: bool
+    """Whether the volume is still too small, so that `grow` must wait for it."""
+    stateful_set: Step | None
+    """The step that re-creates the StatefulSet; None if it is up to date or managed in Git."""
+    keeper: str = ""
+    """The GitOps tool or Helm release that must be given the new size; empty if none."""
+    warnings: Sequence[str] = ()
+    other_claims: Sequence[Step] = ()
+    """With several servers, the steps for further claims."""
+    downtime: str = ""
+    """How long writes wait if a pod is restarted; empty: none is."""
+    helm_release: str = ""
+    """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
+
+    @property
+    def claims(self) -> Sequence[Step]:
+        """The steps that grow claims."""
+        return [*([self.claim] if self.claim else []), *self.other_claims]
+
+    @property
+    def changing(self) -> Sequence[Step]:
+        """The steps that change the cluster."""
+        return [*self.claims, *([self.stateful_set] if self.stateful_set else [])]
+
+    @property
+    def is_done(self) -> bool:
+        """Whether there is nothing to do, not even to wait."""
+        return not self.changing and not self.waits
+
+    def before_the_wait(self) -> Plan:
+        """Return the steps before the volume grows."""
+        return Plan(self.commands, self.claims)
+
+    def after_the_wait(self) -> Plan:
+        """Return the steps after the volume has grown."""
+        return Plan(self.commands, [self.stateful_set] if self.stateful_set else [])
+
+
+def decide(
+    spec: Spec, rendered: Manifest, facts: Facts, former: Manifest | Unseen | None
+) -> GrowPlan:
+    """Return what to do, once `refuse_growth` has raised nothing.
+
+    Args:
+        spec: The deployment, with the wanted size.
+        rendered: Its StatefulSet.
+        facts: Its state in the cluster.
+        former: The template of a pod whose StatefulSet is gone; None: not known.
+    """
+    claim, wanted = facts.claim or {}, specs.storage_size(spec)
+    release = _helm_release(spec, facts)
+    keeper = f"Helm, release {release}" if release else git_keeper_of(facts)
+    step = None if keeper else _stateful_set_step(spec, rendered, facts, former)
+    return GrowPlan(
+        commands=facts.commands,
+        size=units.canonical_bytes(wanted),
+        claim=_claim_step(spec, claim) if asked_bytes(claim) < wanted else None,
+        waits=not is_grown(claim, facts.pod, wanted),
+        stateful_set=step,
+        keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else keeper,
+        warnings=tuple(_warnings(spec, rendered, facts, former, step)),
+        downtime=_downtime(spec, former, step),
+        helm_release=release,
+    )
+
+
+def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -> str:
+    """Describe the pause of writes. Pods restart only if the old pod template is unknown."""
+    if step is None or step.action is not Action.CREATE or isinstance(former, dict):
+        return ""
+    return f"if the spec differs from what runs, {restart_notice(spec)}"
+
+
+def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:
+    """Return the plan for the claims of several servers.
+
+    Args:
+        spec: The deployment, with the wanted size.
+        growth: The plan for its StatefulSet.
+        members: The facts of each server, with its own pod and claim. A missing claim is left out:
+            the StatefulSet creates it.
+
+    Raises:
+        ClusterError: A claim cannot grow, or is larger than the spec.
+    """
+    wanted = specs.storage_size(spec)
+    claims = [(member.claim, member) for member in members if member.claim is not None]
+    for claim, member in claims:
+        if objection := next(_claim_objections(spec, member, claim), None):
+            raise objection
+    steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < wanted]
+    waits = not all(is_grown(claim, member.pod, wanted) for claim, member in claims)
+    return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
+
+
+def git_keeper_of(facts: Facts) -> str:
+    """Return the GitOps tool that manages the deployment; empty if none is visible."""
+    keepers = (
+        kubernetes_owners.git_keeper(manifest, facts.applications)
+        for manifest in facts.live.values()
+        if manifest
+    )
+    return next(filter(None, keepers), "")
+
+
+def _helm_release(spec: Spec, facts: Facts) -> str:
+    """Return the Helm release of the deployment; empty if it has none, or is managed in Git."""
+    # The Service stays while the StatefulSet is deleted for the upgrade.
+    service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
+    if service is None or service["spec"].get("selector") != metadata.selector(spec):
+        return ""
+    return "" if git_keeper_of(facts) else kubernetes_owners.helm_release(service)
+
+
+def set_of(spec: Spec, facts: Facts) -> Manifest | None:
+    """Return the deployment's StatefulSet as it is."""
+    return facts.stateful_set(spec)
+
+
+def is_orphaned(spec: Spec, facts: Facts) -> bool:
+    """Return whether the pod lost its StatefulSet: growing was interrupted between two steps."""
+    return facts.pod is not None and set_of(spec, facts) is None
+
+
+def rights(spec: Spec, growth: GrowPlan) -> list[Right]:
+    """Return the rights that the user needs."""
+    namespace = spec.namespace
+    needed = plan.rights(growth.changing)
+    if growth.stateful_set is not None:
+        needed += [Right(verb, STATEFUL_SET, namespace) for verb in ("create", "patch")]
+    if not growth.is_done:
+        needed += [Right("watch", kind, namespace) for kind in (CLAIM, STATEFUL_SET, POD)]
+    return list(dict.fromkeys(needed))
+
+
+def _claim_step(spec: Spec, claim: Manifest) -> Step:
+    size = units.canonical_bytes(specs.storage_size(spec))
+    uid = claim["metadata"]["uid"]
+    changes = {"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size}}}}
+    before = units.canonical_bytes(asked_bytes(claim))
+    ref = Ref(CLAIM, claim["metadata"]["name"], spec.namespace)
+    return Step(Action.GROW, ref, changes, uid, (Change(REQUEST, before, size),))
+
+
+def _stateful_set_step(
+    spec: Spec, rendered: Manifest, facts: Facts, former: Manifest | Unseen | None
+) -> Step | None:
+    ref, live = Ref(STATEFUL_SET, spec.name, spec.namespace), set_of(spec, facts)
+    if live is None:
+        if facts.pod is None:
+            return None
+        template = former if isinstance(former, dict) else None
+        note = "its pod is without one, as an earlier run was interrupted"
+        return Step(Action.CREATE, ref, restored_set(rendered, template), note=note)
+    if not _is_behind(spec, facts) and not live["metadata"].get("deletionTimestamp"):
+        return None
+    wanted, current = specs.storage_size(spec), template_size(live)
+    changes = (
+        Change(
+            f"spec.volumeClaimTemplates[data].{REQUEST}",
+            units.canonical_bytes(current),
+            units.canonical_bytes(wanted),
+        ),
+    )
+    note = "its volume template cannot be changed; its pod keeps running"
+    manifest = grown_set(live, wanted)
+    return Step(Action.RECREATE, ref, manifest, live["metadata"]["uid"], changes, note=note)
+
+
+def _is_behind(spec: Spec, facts: Facts) -> bool:
+    """Return whether the StatefulSet's claim template has another size than the spec."""
+    live = set_of(spec, facts)
+    if live is None or spec.storage.existing_claim:
+        return False
+    return template_size(live) != specs.storage_size(spec)
+
+
+def _warnings(
+    spec: Spec,
+    rendered: Manifest,
+    facts: Facts,
+    former: Manifest | Unseen | None,
+    step: Step | None,
+) -> Iterator[str]:
+    if isinstance(facts.storage_class, Unseen):
+        yield (
+            f"no right to read StorageClass {manifests.class_of(facts.claim)}: only trying will "
+            "show whether its volumes can grow"
+        )
+    if step is None or step.manifest is None:
+        if facts.pod is None and set_of(spec, facts) is None:
+            yield f"there is no StatefulSet: run {sturdis()} apply when the claim has grown"
+        return
+    if step.action is Action.CREATE and not isinstance(former, dict):
+        yield "the template of the running pod is unknown: it is replaced if the spec differs"
+        return
+    if others := other_changes(rendered, step.manifest):
+        more = f" and {len(others) - 1} more" if len(others) > 1 else ""
+        rest = f"{others[0]}{more}"
+        yield f"the spec changes more than the size; {sturdis()} apply does the rest: {rest}"
+
+
+FAILED = ("ControllerResizeError", "NodeResizeError")
+"""Conditions of a claim that could not be grown (Kubernetes API, PersistentVolumeClaim)."""
+
+
+def grown(scene: DeploymentState, wanted: int) -> bool:
+    """Return whether the claim has the wanted bytes."""
+    return scene.claim is not None and is_grown(scene.claim, scene.pod, wanted)
+
+
+def growth_stage(scene: DeploymentState, wanted: int) -> str:
+    """Return what the wait is for, in a few words; `wanted` is in bytes."""
+    if scene.claim is None:
+        return "the claim does not exist"
+    conditions, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
+    if ON_A_NODE in conditions:
+        return "the volume has grown; its node grows the file system"
+    if AT_THE_STORAGE in conditions:
+        return "the storage grows the volume"
+    actual, size = (units.canonical_bytes(item) for item in (actual_bytes(scene.claim), wanted))
+    return f"claim {name} has {actual} of {size}"
+
+
+def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
+    """Return what keeps the claim from growing, as Kubernetes reports it.
+
+    Args:
+        scene: The state of the deployment.
+        commands: Builds the command lines that messages suggest for the deployment.
+    """
+    return () if scene.claim is None else tuple(_troubles(scene, scene.claim, commands))
+
+
+def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> Iterator[Trouble]:
+    name = claim["metadata"]["name"]
+    describe = commands.kubectl("describe", "pvc", name)
+    event = latest(state, claim, "VolumeResizeFailed")
+    failed = [condition for kind, condition in claim_conditions(claim).items() if kind in FAILED]
+    if event is not None or failed:
+        message = event["message"] if event is not None else failed[0].get("message", "")
+        yield Trouble("growing", f"the storage does not grow claim {name}", message, describe)
+        return
+    on_the_node = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
+    if on_the_node is not None:
+        yield Trouble(
+            "file system", f"the file system of claim {name} does not grow",
+            on_the_node["message"], describe,
+        )  # fmt: skip
+    elif ON_A_NODE in claim_conditions(claim):
+        pending = claim_conditions(claim)[ON_A_NODE].get("message", "")
+        pod = name if state.pod is None else state.pod["metadata"]["name"]
+        restart = commands.kubectl("delete", "pod", pod.removeprefix("data-"))
+        yield Trouble(
+            "file system", f"the file system of claim {name} has not grown yet",
+            pending or "its volume has",
+            f"wait; some drivers grow a volume only when its pod restarts: {restart}",
+        )  # fmt: skip
+    elif AT_THE_STORAGE not in claim_conditions(claim):
+        expanding = latest(state, claim, "ExternalExpanding")
+        yield Trouble(
+            "growing", f"nothing has begun to grow claim {name}",
+            expanding["message"] if expanding is not None else "no resizer has reported anything",
+            f"{describe}; check that the resizer of class {claim['spec'].get('storageClassName')} "
+            "runs, and read its log",
+        )  # fmt: skip
+
+
+def is_taken_over(scene: DeploymentState) -> bool:
+    """Return whether the StatefulSet owns the pod; without a pod, there is nothing to own."""
+    if scene.stateful_set is None or not is_observed(scene.stateful_set):
+        return False
+    if scene.pod is None:
+        return True
+    owners = scene.pod["metadata"].get("ownerReferences") or ()
+    return any(owner["uid"] == scene.stateful_set["metadata"]["uid"] for owner in owners)
+
+
+def refuse_growth(spec: Spec, facts: Facts) -> None:
+    """Refuse if growing would fail, shrink the volume, or be undone.
+
+    Args:
+        spec: The deployment, with the wanted size.
+        facts: Its state in the cluster.
+
+    Raises:
+        ClusterError: The first reason not to.
+    """
+    objection = next(_objections(spec, facts), None)
+    if objection is not None:
+        raise objection
+
+
+def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    claim = facts.claim
+    if claim is None:
+        yield ClusterError(
+            "cluster.not_found",
+            f"claim {metadata.claim_name(spec)} does not exist",
+            why=f"namespace {spec.namespace} has no claim of that name",
+            do=f"{facts.commands.sturdis('apply')}    creates it with the size in the spec",
+        )
+        return
+    yield from _foreign_objects(spec, facts)
+    yield from objections.wrong_storage_class(spec, claim)
+    yield from _claim_objections(spec, facts, claim)
+
+
+def _claim_objections(spec: Spec, facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
+    if asked_bytes(claim) > specs.storage_size(spec):
+        error = objections.claim_too_large(spec, asked_bytes(claim))
+        what = error.what.replace(metadata.claim_name(spec), claim["metadata"]["name"])
+        yield ClusterError(error.code, what, why=error.why, do=error.do)
+    if is_grown(claim, facts.pod, specs.storage_size(spec)):
+        return
+    yield from _unbound(facts, claim)
+    if asked_bytes(claim) < specs.storage_size(spec):
+        yield from _class_objections(spec, facts)
+
+
+def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    live = set_of(spec, facts)
+    if live is None:
+        yield from objections.foreign_pod(spec, facts)
+    elif owner := kubernetes_owners.controller(live):
+        yield ClusterError(
+            "cluster.foreign",
+            f"statefulset/{spec.name} belongs to {owner}",
+            why="its controller would revert the change",
+            do=f"set the size there: {facts.commands.kubectl('edit', owner.lower())}",
+        )
+    elif not (
+        git_keeper_of(facts) or _helm_release(spec, facts) or kubernetes_owners.is_ours(live)
+    ):
+        patch = objections.grow_claim_command(spec, facts)
+        yield objections.applied_by_others(
+            Ref(STATEFUL_SET, spec.name, spec.namespace),
+            why="growing would re-create it",
+            do=f"{patch}, then {facts.adopt_command}",
+        )
+
+
+def _unbound(facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
+    name, phase = claim["metadata"]["name"], (claim.get("status") or {}).get("phase", "Pending")
+    if phase != "Bound":
+        describe = facts.commands.kubectl("describe", "pvc", name)
+        yield ClusterError(
+            "cluster.not_grown",
+            f"claim {name} is {phase}: it has no volume yet",
+            why="only a bound claim can grow",
+            do=f"{describe}    shows what it waits for",
+        )
+
+
+def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    storage_class, name = facts.storage_class, manifests.class_of(facts.claim)
+    if storage_class is None:
+        yield ClusterError(
+            "cluster.storage_class",
+            f"the cluster has no StorageClass {name}",
+            why="a volume can grow only if its class allows it",
+            do=f"create the class {name} again, with allowVolumeExpansion: true",
+        )
+    elif isinstance(storage_class, dict) and not storage_class.get("allowVolumeExpansion"):
+        driver = storage_class.get("provisioner", "its driver")
+        allow = ("patch", "storageclass", name, "-p", '{"allowVolumeExpansion":true}')
+        patch = facts.commands.kubectl(*allow, namespace="")
+        yield ClusterError(
+            "cluster.not_grown",
+            f"StorageClass {name} does not allow its volumes to grow",
+            why="allowVolumeExpansion: true is not set",
+            do=f"if {driver} supports it: {patch}; if not, move the jobs to a new deployment of "
+            f"{units.canonical_bytes(specs.storage_size(spec))}",
+        )
+
+
+def files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
+    """Return the rendered file that holds a deployment's volume size, and the checksum file.
+
+    Args:
+        file: The whole spec.
+        environment: Which deployment; None: the base.
+
+    Raises:
+        UsageError: `usage`: there is no such environment.
+    """
+    base, own = file.base.spec, file.deployment(environment).spec
+    inherits = specs.storage_size(own) == specs.storage_size(base)
+    folder = f"{tree.APPS}/{base.name}"
+    holder = "base/statefulset.yaml"
+    if environment is not None and not inherits:
+        holder = f"overlays/{environment}/statefulset.patch.yaml"
+    return (f"{folder}/{holder}", tree.sums_path(file))

@@ -1,0 +1,203 @@
+"""`grow`: plan, confirm, grow the claim, wait, and re-create the StatefulSet around its pod."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from msgspec import structs
+
+from sturdis.access.kubernetes import rights, watch
+from sturdis.access.kubernetes.api import Cluster, connect
+from sturdis.access.kubernetes.progress import Progress
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.deploy.apply import deployment
+from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.plan import Step, Writer, execute
+from sturdis.deploy.grow import plan
+from sturdis.deploy.grow.plan import GrowPlan
+from sturdis.errors import ClusterError
+from sturdis.model import spec as specs
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, objects
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest
+
+GROW_SECONDS = 600.0
+"""The default timeout for a volume to grow. Cloud storage can take minutes."""
+
+TAKEN_OVER_SECONDS = 60.0
+"""Longest wait until the new StatefulSet owns the pod: that takes a moment, or never happens."""
+
+
+class Deployment(Writer, Protocol):
+    """A deployment in a cluster, real or simulated."""
+
+    def version(self) -> tuple[int, int]:
+        """Return the release of the API server."""
+
+    def look(self) -> Facts:
+        """Return the deployment as it is in the cluster."""
+
+    def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
+        """Return the template that a pod was created from."""
+
+    def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
+        """Return those of the rights that the user does not have."""
+
+    def scenes(self, seconds: float) -> Iterator[DeploymentState]:
+        """Yield the deployment's state at every change, and each second, for `seconds`."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """One of several servers, each of which has a pod and a claim."""
+
+    cluster: Cluster
+    spec: Spec
+    number: int
+
+    def look(self, facts: Facts) -> Facts:
+        """Return the deployment's facts with this server's pod and claim."""
+        place = objects.place(self.spec, self.number)
+        return replace(facts, pod=self.cluster.get(place.pod), claim=self.cluster.get(place.claim))
+
+    def scenes(self, seconds: float) -> Iterator[DeploymentState]:
+        """Yield this server's state at every change, and each second, for `seconds`."""
+        return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).scenes()
+
+
+@dataclass(frozen=True)
+class Grown:
+    """The result of growing."""
+
+    growth: GrowPlan
+    done: bool
+    """Whether the plan was carried out."""
+    seconds: float
+    """The time from the first change until the StatefulSet owned its pod again."""
+    ran_on: bool | None
+    """Whether no pod was replaced; None if there was no pod, or nothing was done."""
+
+
+def grow(
+    target: ClusterRequest | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[[GrowPlan], bool],
+    seconds: float = GROW_SECONDS,
+    done: Callable[[Step], None] = lambda _step: None,
+    waiting: Callable[[Progress], None] = lambda _progress: None,
+) -> Grown:
+    """Grow the volume of a deployment in a cluster to the size in its spec; its pod keeps running.
+
+    Args:
+        target: The cluster; None: that of the current context.
+        spec: The deployment; None: `load_spec()`.
+        agree: Called with the plan before anything is changed; returns whether to continue.
+        seconds: Longest wait until a volume has grown.
+        done: Called with each completed step.
+        waiting: Called at least once a second while the volume grows.
+
+    Raises:
+        ClusterError: It is refused, before anything was changed or at a step; `cluster.not_grown`:
+            the next run continues from there.
+    """
+    spec = spec or load_spec()
+    with connect(target or ClusterRequest(), spec) as (cluster, installed):
+        # The values of a Helm release have the old size.
+        wanted = structs.replace(
+            installed, storage=structs.replace(installed.storage, size=spec.storage.size)
+        )
+        live = deployment.Deployment(cluster, wanted)
+        ordinals = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
+        members = [Member(cluster, wanted, number) for number in ordinals]
+        return grow_deployment(
+            wanted, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
+        )
+
+
+def grow_deployment(
+    spec: Spec,
+    live: Deployment,
+    agree: Callable[[GrowPlan], bool],
+    *,
+    done: Callable[[Step], None] = lambda _step: None,
+    waiting: Callable[[Progress], None] = lambda _progress: None,
+    seconds: float = GROW_SECONDS,
+    members: Sequence[Member] = (),
+) -> Grown:
+    """Grow the volume of `live`, or those of its `members` if it has several; see `grow`."""
+    rights.refuse_old(live.version())
+    facts = live.look()
+    before = [member.look(facts) for member in members]
+    growth = _prepare(spec, facts, live, before)
+    if not agree(growth):
+        return Grown(growth, done=False, seconds=0.0, ran_on=None)
+    start = time.monotonic()
+    execute(growth.before_the_wait(), live, done)
+    watched: Sequence[Deployment | Member] = members or [live]
+    for server, state in zip(watched, before or [facts], strict=True):
+        if growth.waits and state.claim is not None:
+            _wait(spec, server, growth, waiting, seconds)
+    execute(growth.after_the_wait(), live, done)
+    old_pods = [state.pod for state in before or [facts]]
+    pods = [_kept_pod(server, growth) for server in watched] if growth.stateful_set else old_pods
+    kept = [_uid(old) == _uid(new) for old, new in zip(old_pods, pods, strict=True) if old]
+    ran_on = all(kept) if kept else None
+    return Grown(growth, done=True, seconds=time.monotonic() - start, ran_on=ran_on)
+
+
+def _prepare(spec: Spec, facts: Facts, live: Deployment, members: Sequence[Facts]) -> GrowPlan:
+    plan.refuse_growth(spec, members[0] if members else facts)
+    orphan = facts.pod if plan.is_orphaned(spec, facts) else None
+    template = None if orphan is None else live.template_of(orphan)
+    growth = plan.decide(spec, objects.deployment(spec)["statefulset.yaml"], facts, template)
+    if members:
+        growth = plan.with_members(spec, growth, members)
+    rights.refuse_unallowed(live.missing(plan.rights(spec, growth)), facts.commands)
+    return growth
+
+
+def _wait(
+    spec: Spec,
+    live: Deployment | Member,
+    growth: GrowPlan,
+    waiting: Callable[[Progress], None],
+    seconds: float,
+) -> None:
+    size, commands = specs.storage_size(spec), growth.commands
+    state = watch.wait(
+        live.scenes(seconds),
+        lambda state: plan.grown(state, size),
+        lambda state: (plan.growth_stage(state, size), plan.growth_troubles(state, commands)),
+        waiting,
+    )
+    if isinstance(state, Progress):
+        error = state.overdue(
+            "cluster.not_grown",
+            f"the claim requests {growth.size}, and its volume has not grown after {seconds:g} s",
+            commands.kubectl("get", "pvc,events"),
+        )
+        error.do += f"; then {commands.sturdis('grow')}    continues from here"
+        raise error
+
+
+def _kept_pod(live: Deployment | Member, growth: GrowPlan) -> Manifest | None:
+    """Wait until the new StatefulSet owns the pod, and return that pod."""
+    for state in live.scenes(TAKEN_OVER_SECONDS):
+        if plan.is_taken_over(state):
+            return state.pod
+    raise ClusterError(
+        "cluster.not_serving",
+        f"the new StatefulSet does not own its pod after {TAKEN_OVER_SECONDS:.0f} s",
+        why="the StatefulSet controller did not react",
+        do=growth.commands.kubectl("get", "statefulsets,pods,events"),
+    )
+
+
+def _uid(pod: Manifest | None) -> str | None:
+    return None if pod is None else str(pod["metadata"]["uid"])

@@ -1,0 +1,96 @@
+"""The archiver of `up --archive`, its maintenance and its metrics."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sturdis.access.local import archives
+from sturdis.access.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
+from sturdis.access.metrics.samples import Sample
+from sturdis.data.archive.notices import Followed, Notice
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.limits import with_limits
+from sturdis.data.archive.stream.writer.archiver import Archiver, beside
+from sturdis.data.archive.stream.writer.maintenance import Maintenance, Policy
+from sturdis.errors import UsageError
+from sturdis.model import spec as specs
+from sturdis.model.address import Address
+
+if TYPE_CHECKING:
+    from sturdis.deploy.up.deployment import UpRequest
+
+
+def refuse_idle_keep(request: "UpRequest") -> None:
+    """Refuse `--keep` if it would have no effect.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if request.archive is None:
+        why, do = "there is no archive", "add --archive STORE"
+    elif not request.spec.archive.prove:
+        why, do = "only a proven archive is pruned", "remove `archive.prove: false` from the spec"
+    elif not request.keep:
+        why, do = "it is zero", "name an age such as 30d"
+    else:
+        return
+    raise UsageError("usage", "--keep would have no effect", why=why, do=do)
+
+
+@contextmanager
+def archiving(
+    request: "UpRequest",
+    folder: Path,
+    store: Store,
+    address: Address,
+    notify: Callable[[Notice], None],
+    *,
+    program: str | None = None,
+    find_server: Callable[[], Address] | None = None,
+    recorded_as: str = "",
+) -> Iterator[Callable[[], list[Sample]]]:
+    """Archive a server during the block, and yield a function that returns the archive's metrics.
+
+    Args:
+        request: Gives the retention, the bound on loss, and whether to prove.
+        folder: The data folder, for which the archive is remembered.
+        store: The destination.
+        address: The server.
+        notify: Called with each notice, from other threads.
+        program: The server's program, for scratch servers.
+        find_server: As for `Archiver`.
+        recorded_as: As for `Archiver`.
+    """
+
+    @with_limits
+    def note(notice: Notice) -> None:
+        if isinstance(notice, Followed):
+            archives.remember(folder, archives.KnownArchive(str(store), notice.chain))
+        notify(notice)
+
+    known = claimed = ""
+    recorded = archives.recall(folder)
+    if recorded is not None and recorded.store == str(store):
+        known, claimed = ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
+    archiver = Archiver(
+        address, store, note, known=known, claimed=claimed, max_loss=specs.max_loss(request.spec),
+        find_server=find_server, recorded_as=recorded_as, expect=request.spec.expect,
+    )  # fmt: skip
+    maintenance = Maintenance(archiver, Policy(request.keep, server=program))
+    with ExitStack() as stack:
+        stack.enter_context(beside(archiver))
+        if request.spec.archive.prove:
+            stack.enter_context(maintenance.running())
+        yield lambda: _samples(archiver, maintenance)
+
+
+def _samples(archiver: Archiver, maintenance: Maintenance) -> list[Sample]:
+    stored, proof = archiver.stored, maintenance.last_proof
+    differs = proof is not None and proof.fails(archiver.known)
+    samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not differs))]
+    if stored is not None:
+        samples.append(ARCHIVE_STORED(stored.time_ms / 1000))
+    if proof is not None and not proof.differences:
+        samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+    return samples

@@ -1,0 +1,176 @@
+"""Starts, inspects and stops an `up` that runs in the background."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from sturdis.access.local import clock, running
+from sturdis.access.local.process import RUN_MODULE
+from sturdis.access.local.running import UpProcess
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis import client
+from sturdis.errors import OutputError, SturdisError, UsageError
+from sturdis.model import address as addresses
+from sturdis.model import replies
+from sturdis.model import target as aims
+from sturdis.model.target import TargetRequest, UpServer
+from sturdis.text.invocation import sturdis
+
+EVERY = 0.05
+"""Poll interval in seconds while a process starts or stops."""
+
+AFTER_SERVER = 5.0
+"""Seconds to wait for `up` to exit after it has stopped its server."""
+
+
+class NotStarted(Struct, frozen=True):
+    """An `up` that ended before its server was ready."""
+
+    status: int
+    printed: str
+
+
+def log_file() -> Path:
+    """Return the file that each `up` in the background appends its messages to.
+
+    Raises:
+        OSError: There is no folder for it.
+    """
+    return running.state_folder() / "up.log"
+
+
+def start(words: Sequence[str]) -> UpServer | NotStarted:
+    """Start a detached `up`, and wait until its server is ready.
+
+    Args:
+        words: What follows `sturdis up` on its command line.
+
+    Raises:
+        OutputError: `output.file`: its messages cannot be kept.
+    """
+    try:
+        path = log_file()
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        log = path.open("ab")
+    except OSError as error:
+        raise OutputError(
+            "output.file",
+            "the messages of an up in the background cannot be kept",
+            why=f"{error.filename}: {error.strerror}",
+            do=f"{sturdis()} up    without -d",
+        ) from error
+    with log:
+        log_offset = log.tell()
+        command = [*RUN_MODULE, "sturdis", "up", *words]
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
+    started = None
+    try:
+        started = _when_ready(process, path, log_offset)
+    finally:
+        if started is None:  # interrupted
+            process.terminate()
+            process.wait()
+    return started
+
+
+def _when_ready(
+    process: subprocess.Popen[bytes], log: Path, log_offset: int
+) -> UpServer | NotStarted:
+    while process.poll() is None:
+        for candidate in running.processes():
+            if candidate.pid == process.pid:
+                return candidate.up.at
+        clock.sleep(EVERY)
+    with log.open("rb") as file:
+        file.seek(log_offset)
+        return NotStarted(process.returncode, file.read().decode(errors="replace").rstrip())
+
+
+def stop(address: str | None = None) -> UpServer | None:
+    """Stop a running `up` and wait for its server to exit. Return None if none is running.
+
+    Args:
+        address: The address of its server; None if only one is running.
+
+    Raises:
+        UsageError: `usage.address`, or `usage`: no `up` runs there.
+        TargetError: `target.ambiguous`: several are running.
+    """
+    processes = running.processes()
+    if not processes and address is None:
+        return None
+    process = _process_at(address, processes)
+    os.kill(process.pid, signal.SIGTERM)
+    while any(remaining.pid == process.pid for remaining in running.processes()):
+        clock.sleep(EVERY)
+    clock.wait_for(lambda: _is_gone(process), AFTER_SERVER, every=EVERY)
+    return process.up.at
+
+
+def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProcess:
+    """Return the `up` whose master, sentinel or first master is at `address`.
+
+    Environment variables are ignored.
+    """
+    chosen = aims.choose(
+        TargetRequest(address, verb=("down",)), {}, [candidate.up for candidate in processes]
+    )
+    for process in processes:
+        if process.up == chosen.running:
+            return process
+    for process in processes:
+        first = process.up.at.first_url and addresses.parse(process.up.at.first_url)
+        if first and chosen.address.reaches(first.host, first.port):
+            return process
+    raise UsageError(
+        "usage",
+        f"no `up` runs at {chosen.address}",
+        why=f"only a server that `{sturdis()} up` runs on this machine can be stopped",
+        do=f"{sturdis()} status    lists them",
+    )
+
+
+def _is_gone(process: UpProcess) -> bool:
+    """Return whether a process has exited; a zombie that nobody reaps still counts as running."""
+    try:
+        os.kill(process.pid, 0)
+    except ProcessLookupError:
+        return True
+    return False
+
+
+class Status(Struct, frozen=True):
+    """The status of the server of one `up`."""
+
+    at: UpServer
+    trouble: str = ""
+    """Why the server could not be queried; empty if it answered."""
+    seconds: int = 0
+    """The server's uptime."""
+    memory: int = 0
+    """Bytes in use."""
+    limit: int = 0
+    """Its maxmemory in bytes."""
+
+
+def look() -> list[Status]:
+    """Return the status of every running `up`, ordered by port."""
+    return [_status(process.up.at) for process in running.processes()]
+
+
+def _status(server: UpServer) -> Status:
+    try:
+        with at_address(server.url).link() as link:
+            info = client.info(link)
+    except SturdisError as error:
+        return Status(server, f"{error.what}: {error.why}")
+    if not isinstance(info, dict):
+        return Status(server, "INFO is refused")
+    fields = ("uptime_in_seconds", "used_memory", "maxmemory")
+    return Status(server, "", *(replies.number(info, field) for field in fields))

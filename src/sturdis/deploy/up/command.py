@@ -1,0 +1,54 @@
+"""The command that `up` runs beside its servers."""
+
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Callable, Mapping, Sequence
+
+from sturdis.access.local import process, signals
+from sturdis.errors import CommandError
+from sturdis.text.invocation import sturdis
+
+
+class CommandBeside:
+    """The user's command, which shares this program's terminal and process group.
+
+    Args:
+        words: The command; empty: there is none.
+        environ: Its variables, beside this program's own.
+    """
+
+    def __init__(self, words: Sequence[str], environ: Mapping[str, str]) -> None:
+        self.words = words
+        self._environ = environ
+        self._running: subprocess.Popen[bytes] | None = None
+
+    def start(self, ended: Callable[[int], None]) -> None:
+        """Start the command. `ended` is called with its exit status, negative for a signal.
+
+        Raises:
+            CommandError: `command.not_found`.
+        """
+        try:
+            environ = {**os.environ, **self._environ}
+            self._running = command = subprocess.Popen(self.words, env=environ)
+        except OSError as error:
+            raise CommandError(
+                "command.not_found",
+                f"the command {self.words[0]} cannot be started",
+                why=error.strerror or str(error),
+                do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
+            ) from error
+        threading.Thread(target=lambda: ended(command.wait()), daemon=True).start()
+
+    def signal(self, number: int) -> None:
+        """Pass a signal on, unless the terminal has already sent it there."""
+        if self._running is None or (number == signal.SIGINT and signals.in_foreground()):
+            return
+        self._running.send_signal(number)
+
+    def close(self) -> None:
+        """Stop the command with SIGTERM, and with SIGKILL if it does not exit in time."""
+        if self._running is not None:
+            process.end(self._running)

@@ -1,0 +1,44 @@
+"""Finds how many databases existing data needs, since too few would corrupt it on loading.
+
+A server skips a SELECT that is out of range, and applies the following commands, such as FLUSHDB,
+to the previous database.
+"""
+
+import mmap
+import re
+from pathlib import Path
+
+from sturdis.access.local import files
+from sturdis.access.local.data_folder import CONF, DataFolder, refusing
+from sturdis.model import servers
+from sturdis.model.aof import guard
+
+_SETTING = re.compile(rb"^databases ([0-9]+)$", re.MULTILINE)
+_SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\n")
+
+
+def setting(folder: DataFolder) -> str:
+    """Return the `databases` line for redis.conf; empty if the default is enough.
+
+    A rewrite leaves no SELECT in the AOF, so the previous start's setting counts too. RDB files
+    need no check: a server refuses to load one with too many databases.
+
+    Raises:
+        DataError: `data.not_writable`: the folder cannot be read.
+    """
+    if folder.fresh:
+        return ""
+    with refusing(folder.path):
+        conf = folder.path / CONF
+        before = _SETTING.search(files.read_small(conf)) if conf.exists() else None
+        commands = (folder.path / guard.FOLDER).glob("*.aof")
+        needed = max(int(before[1]) if before else 0, *map(_needed, commands), servers.DATABASES)
+    return f"databases {needed}\n" if needed > servers.DATABASES else ""
+
+
+def _needed(path: Path) -> int:
+    """Return how many databases the commands in a file select."""
+    if path.is_symlink() or not path.is_file() or not path.stat().st_size:
+        return 0  # links and pipes are refused later, by name
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        return max((int(match[1]) + 1 for match in _SELECT.finditer(data)), default=0)

@@ -1,0 +1,445 @@
+"""Prepares the deployment on this machine: folder, server, ports, configuration."""
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import platformdirs
+from msgspec.structs import replace
+
+from sturdis.access.local import archives, binaries, data_folder, ports, programs, running, signals
+from sturdis.access.local.data_folder import DataFolder
+from sturdis.access.metrics.endpoint import MetricsEndpoint
+from sturdis.data.archive.keys import key_files, recipients
+from sturdis.data.archive.notices import Notice
+from sturdis.deploy.up import databases
+from sturdis.deploy.up.host import LocalHost
+from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
+from sturdis.model import address, replies, servers
+from sturdis.model.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
+from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.render import redis_conf
+from sturdis.model.servers import REDIS_PORT, Offer, OfferOrigin
+from sturdis.model.spec import Spec
+from sturdis.model.target import RunningUp, UpServer
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import human_bytes
+
+if TYPE_CHECKING:
+    from sturdis.access.metrics.samples import Sample
+    from sturdis.data.archive.stores.store import Store
+
+
+@dataclass(frozen=True)
+class UpRequest:
+    """The options of `up`."""
+
+    spec: Spec
+    data: str | None = None
+    """Folder of the data; None: below the user's data folder, by the spec's name."""
+    ephemeral: bool = False
+    """Use a new folder, and free ports where none are named; remove the folder at the end."""
+    server: str | None = None
+    """A path, a name on PATH, or `embedded`; None chooses."""
+    port: int | None = None
+    """None: 6379, or a free one when ephemeral. 0: a free one."""
+    metrics_port: int | None = None
+    """None: as the spec says, or a free one when ephemeral. 0: a free one."""
+    bind: str | None = None
+    """An address of this machine to listen on beside loopback; None: loopback alone."""
+    password: str | None = field(default=None, repr=False)
+    """The password that clients need; None for none. Required to listen beyond loopback."""
+    adopt: bool = False
+    """Whether to take over a server that a killed `up` left running on the data folder."""
+    command: tuple[str, ...] = ()
+    """A command to run beside the server, which ends with it."""
+    drills: bool = False
+    """Whether `sturdis drill` may inject faults into the server, which can lose data."""
+    archive: str | None = None
+    """Address of the store that gets every write; None: there is no archive."""
+    promote: str | None = None
+    """With sentinels: the server that becomes master, such as `server-2`; None: it is elected."""
+    keep: float | None = None
+    """The retention of the archive in seconds; None: nothing is pruned."""
+
+
+def refuse_open(request: UpRequest) -> None:
+    """Refuse to listen beyond loopback without a password.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if request.bind is None or request.bind in LOOPBACK or request.password is not None:
+        return
+    raise UsageError(
+        "usage",
+        f"listening on {request.bind} needs a password",
+        why="anyone who can reach this machine could read and delete every job",
+        do=PLAIN.sturdis("up", "--bind", request.bind, "--password-file", "FILE"),
+    )
+
+
+def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
+    """Refuse options of a single server for a spec with topology: sentinel.
+
+    Args:
+        request: What `up` is asked for.
+        board: Whether it is to serve the page of the queues.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if request.promote is not None and request.spec.topology != "sentinel":
+        raise UsageError(
+            "usage",
+            "--promote applies to several servers",
+            why="the spec does not have topology: sentinel",
+            do="add --spec FILE with the deployment's spec, or leave out --promote",
+        )
+    reasons = {
+        "--adopt": (request.adopt, "its processes end with the `up` that started them"),
+        "--archive with archive.maxLoss": (
+            request.archive is not None and request.spec.archive.max_loss is not None,
+            "the master accepts writes while any replica answers, whatever the archive has",
+        ),
+        "--bind": (request.bind is not None, "its sentinels name servers by 127.0.0.1"),
+        "--board": (board, "the page does not follow a failover"),
+        "--drills": (
+            request.drills,
+            f"`{sturdis()} drill run failover` starts servers and sentinels of its own",
+        ),
+    }
+    for option, (is_given, why) in reasons.items():
+        if is_given and request.spec.topology == "sentinel":
+            raise UsageError(
+                "usage",
+                f"{option} does not apply to a spec with topology: sentinel",
+                why=why,
+                do=f"leave out {option.split()[-1]}",
+            )
+
+
+def adopted_offer(folder: DataFolder) -> Offer:
+    """Return the binary of the running server to adopt, from the folder's record.
+
+    Raises:
+        DataError: `data.locked`: which one it is, is not known.
+        ServerError: `server.missing`: its program could not be started again.
+    """
+    record = folder.record()
+    if record is None:
+        raise _not_ours(folder, "the folder does not say which server it is")
+    (recorded,) = binaries.offers(None, record, folder.path)
+    return Offer(OfferOrigin.ADOPTED, recorded.server)
+
+
+def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddress:
+    """Return the address of the server to adopt, after checking that it runs on this folder.
+
+    Raises:
+        DataError: `data.locked`: it does not answer, or is another.
+        AccessError: `access.denied`.
+    """
+    holder = address.parse(folder.holder_address)
+    probe_address = ports.ProbeAddress(
+        holder.host, holder.port, folder.conf, request.password, folder.holder_socket
+    )
+    try:
+        reply = ports.ping(probe_address, seconds=ports.REPLY_SECONDS)
+        if reply.startswith(("-NOAUTH", "-WRONGPASS", "-ERR AUTH")):
+            raise _denied(folder, reply)
+        info = ports.server_info(probe_address)
+    except (OSError, ValueError) as error:
+        raise _not_ours(folder, f"it does not answer at {holder}: {error}") from error
+    pid = info.get("process_id")
+    if pid != str(folder.left_behind) or not ports.runs_with(info, folder.conf):
+        raise _not_ours(folder, f"another server, process {pid}, answers at {holder}")
+    return probe_address
+
+
+def _not_ours(folder: DataFolder, why: str) -> DataError:
+    return DataError(
+        "data.locked",
+        f"the server on {folder.path} cannot be adopted",
+        why=why,
+        do=f"kill {folder.left_behind}    (it saves its data and exits), then {sturdis()} up",
+    )
+
+
+def _denied(folder: DataFolder, reply: str) -> AccessError:
+    return AccessError(
+        "access.denied",
+        f"the server on {folder.path} denies access",
+        why=reply.removeprefix("-"),
+        do=f"{sturdis()} up --adopt --password-file FILE, with the password it was started with",
+    )
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """Everything that a start needs; `announce` publishes the server when it answers."""
+
+    host: LocalHost
+    planned: UpServer
+    request: UpRequest
+    folder: DataFolder
+    offer: Offer
+    stack: ExitStack
+    archived: "tuple[Store, Address] | None" = None
+    """The archive's store, and the address at which the archiver reaches the server."""
+    more_metrics: "list[Callable[[], list[Sample]]]" = field(default_factory=list)
+    """Sources of metrics beside the server's, which the endpoint reads at each scrape."""
+
+    def announce(self, notify: Callable[[Notice], None]) -> UpServer:
+        """Record the server in its data folder, publish it, and return how to reach it.
+
+        From now on its writes are archived, if that was asked for.
+        """
+        remember(self.folder, self.offer)
+        archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
+        entry = RunningUp(
+            self.planned,
+            self.request.spec,
+            archive=archive,
+            key_files=key_files(),
+            recipients=recipients(),
+        )
+        notes = [note for note in (self._full_memory_note(), self.host.note) if note]
+        if self.folder.is_open:
+            close = shell_command("chmod", "700", str(self.folder.path))
+            notes.append(f"other users of this machine may look into the data folder: {close}")
+        try:
+            self.stack.enter_context(running.announced(entry))
+        except OSError as error:
+            notes.append(f"other commands need the address: {error.filename}: {error.strerror}")
+        return replace(self.planned, note="; ".join(notes))
+
+    def _start_archiver(
+        self, store: "Store", address: Address, notify: Callable[[Notice], None]
+    ) -> str:
+        """Start the archiver, and return the address of its store."""
+        from sturdis.deploy.up.archiving import archiving
+
+        program = self.offer.server.path
+        samples = self.stack.enter_context(
+            archiving(self.request, self.folder.path, store, address, notify, program=program)
+        )
+        self.more_metrics.append(samples)
+        return str(store)
+
+    def _full_memory_note(self) -> str:
+        """Return a warning if the server is already at `maxmemory`; otherwise an empty string."""
+        try:
+            info = ports.server_info(self.host.place, "memory")
+        except OSError:  # The server has just exited, which is reported elsewhere.
+            return ""
+        limit = replies.number(info, "maxmemory")
+        used = replies.counted_memory(info)
+        if not limit or used < limit:
+            return ""
+        setting = "limit" if self.request.spec.memory.maxmemory is None else "maxmemory"
+        return (
+            f"it refuses new jobs: {human_bytes(used)} are in use, and maxmemory is "
+            f"{human_bytes(limit)}. Raise memory.{setting} in the spec, then {sturdis()} up"
+        )
+
+
+@contextmanager
+def prepare(request: UpRequest) -> Iterator[Deployment]:
+    """Prepare what `request` asks for, and release it when the context ends.
+
+    Raises:
+        DataError: The folder cannot be used, or not with this server.
+        ServerError: There is no server to run.
+        PortError: A port cannot be listened on.
+        AccessError: An adopted server wants another password.
+        CommandError: There is no such command.
+    """
+    require_command(request)
+    with signals.unwinding(), ExitStack() as stack:
+        folder = stack.enter_context(closing(_open_folder(request)))
+        offer = choose_server(request, folder)
+        archive = _archive(request, folder)
+        metrics = stack.enter_context(closing(listen_for_metrics(request)))
+        place = _place(request, folder)
+        address = Address(place.host, place.port, password=place.password, path=place.socket)
+        metrics.serve(address)
+        planned = describe(request, folder, offer, place.port, metrics.port)
+        stack.callback(signals.ignore)
+        environ = environment(planned, request.password)
+        host = LocalHost(offer.server, folder, place, request.command, environ)
+        archiver = None if archive is None else (archive, address)
+        yield Deployment(host, planned, request, folder, offer, stack, archiver, metrics.more)
+
+
+def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
+    """Return the store of the archive.
+
+    A server that has its data starts whatever the store says; the archiver tries again.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: `archive.store`, `archive.foreign`.
+    """
+    if request.archive is None:
+        return None
+    from sturdis.data.archive import segments
+    from sturdis.data.archive.stores.opening import open_store
+
+    store = open_store(request.archive)
+    archives.recall(folder.path)  # refuses a newer record before the server starts
+    if folder.fresh:
+        segments.begin_archive(store)
+    return store
+
+
+def environment(at: UpServer, password: str | None) -> dict[str, str]:
+    """Return the variables to add to the environment of the user's command."""
+    variables = {"REDIS_URL": at.url_with(password), TARGET_VARIABLE: at.url}
+    return variables if password is None else variables | {PASSWORD_VARIABLE: password}
+
+
+def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
+    """Return the server's address. Claim a port and write redis.conf, unless it is adopted."""
+    if folder.left_behind is not None:
+        return adopted_address(folder, request)
+    port = _claim_redis_port(request)
+    listening = " ".join(ports.listening(request.bind))
+    socket = ports.private_socket(running.folder(), port) if request.password else ""
+    setup = redis_conf.ServerSetup(str(folder.path), listening, port, request.password, socket,
+        archived=request.archive is not None,
+    )  # fmt: skip
+    conf = redis_conf.redis_conf(request.spec, setup)
+    folder.write_conf(conf + databases.setting(folder))
+    return ports.ProbeAddress(ports.LOOPBACK, port, folder.conf, request.password, socket)
+
+
+def require_command(request: UpRequest) -> None:
+    """Refuse a command that does not exist.
+
+    Raises:
+        CommandError: `command.not_found`.
+    """
+    if request.command and shutil.which(request.command[0]) is None:
+        raise CommandError(
+            "command.not_found",
+            f"there is no command {request.command[0]}",
+            why="it is neither on PATH nor the path of a program",
+            do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
+        )
+
+
+def _open_folder(request: UpRequest) -> DataFolder:
+    if request.ephemeral:
+        return data_folder.open_temporary()
+    path = folder_of(request)
+    if data_folder.is_group(path):
+        raise SpecError(
+            "spec.topology",
+            f"{path} has the data of a Sentinel deployment",
+            why="the spec does not have topology: sentinel",
+            do=data_folder.group_start(path),
+        )
+    return data_folder.open_folder(path, adopt=request.adopt)
+
+
+def folder_of(request: UpRequest) -> Path:
+    """Return the folder of the data, unless it is a temporary one.
+
+    Raises:
+        DataError: `data.not_writable`: none is named, and this user has no home.
+        SpecError: `spec.topology`: it is a part of a Sentinel deployment.
+    """
+    if request.data is not None:
+        path = Path(request.data).absolute()
+        if group := data_folder.group_of(path):
+            copy = shell_command("cp", "-a", f"{path}/.", "NEW")
+            raise SpecError(
+                "spec.topology",
+                f"{path} is a part of the Sentinel deployment in {group}",
+                why="what a server writes there by itself would be replaced at the next start",
+                do=f"mkdir NEW && {copy} && {sturdis()} up --data NEW"
+                f"    runs a copy of this server alone\n{data_folder.group_start(group)}",
+            )
+        return path
+    try:
+        return platformdirs.user_data_path("sturdis") / request.spec.name
+    except RuntimeError as error:
+        raise DataError(
+            "data.not_writable",
+            "there is no folder for the data",
+            why="HOME is not set, and this user has no home folder",
+            do=f"{sturdis()} up --data DIR",
+        ) from error
+
+
+def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
+    """Return the server to run on a folder.
+
+    Raises:
+        DataError: `data.unknown_server` or `data.newer_server`.
+        ServerError: There is none, or not the one that wrote the data.
+        FormatError: `format.newer`.
+    """
+    programs.recall(folder.path)  # refuses a newer record before anything is written
+    if folder.left_behind is not None:
+        return adopted_offer(folder)
+    data_folder.require_named_server(folder, request.server)
+    record = None if folder.fresh else folder.record()  # without data, any server will do
+    offers = binaries.offers(request.server, record, folder.path, or_compatible=True)
+    offer = servers.choose(offers)
+    if folder.fresh:
+        remember(folder, offer)
+    else:
+        servers.refuse_unreadable(offer.server, record)
+    return offer
+
+
+def remember(folder: DataFolder, offer: Offer) -> None:
+    """Record in the data folder which server binary uses it."""
+    folder.remember(binaries.record(offer.server))
+    if not folder.ephemeral:
+        programs.remember(folder.path, offer.server.path)
+
+
+def _claim_redis_port(request: UpRequest) -> int:
+    default = 0 if request.ephemeral else REDIS_PORT
+    wanted = default if request.port is None else request.port
+    return ports.claim(wanted, option="--port", beside=request.bind)
+
+
+def describe(
+    request: UpRequest, folder: DataFolder, offer: Offer, port: int, metrics_port: int
+) -> UpServer:
+    """Return the description of a server: its addresses, data folder and binary."""
+    return UpServer(
+        host=ports.shown(request.bind),
+        port=port,
+        metrics_url=f"http://{ports.LOOPBACK}:{metrics_port}/metrics",
+        data=os.fsencode(folder.path).decode(errors="replace"),  # for display
+        ephemeral=request.ephemeral,
+        server=str(offer.server),
+        server_path=offer.server.path,
+        chosen=offer.origin.value,
+        tested=offer.server.tested,
+        password_required=request.password is not None,
+        drills=request.drills,
+    )
+
+
+def listen_for_metrics(request: UpRequest) -> MetricsEndpoint:
+    """Bind the metrics port. Metrics are served only after `serve` is called.
+
+    Raises:
+        PortError: The port cannot be listened on.
+    """
+    default = 0 if request.ephemeral else request.spec.monitoring.exporter.port
+    wanted = default if request.metrics_port is None else request.metrics_port
+    try:
+        return MetricsEndpoint(ports.LOOPBACK, wanted)
+    except OSError as error:
+        raise ports.refusal(wanted, error, option="--metrics-port") from error

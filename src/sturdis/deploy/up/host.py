@@ -1,0 +1,309 @@
+"""The processes of `up` on this machine: a server, and perhaps a command beside it."""
+
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from queue import SimpleQueue
+from types import FrameType, MappingProxyType
+
+from msgspec.structs import replace
+
+from sturdis.access.local import aof_guard, ports
+from sturdis.access.local import process as local_process
+from sturdis.access.local.data_folder import DataFolder, Holder
+from sturdis.access.local.ports import REPLY_SECONDS, ProbeAddress, ping, runs_with, server_info
+from sturdis.access.local.process import Adopted, ServerProcess
+from sturdis.access.local.signals import STOP_SIGNALS
+from sturdis.deploy.up import snapshot
+from sturdis.deploy.up.command import CommandBeside
+from sturdis.deploy.up.supervisor import (
+    Action,
+    CommandExited,
+    Ended,
+    Event,
+    KillServer,
+    Loaded,
+    Notice,
+    Replied,
+    RunCommand,
+    Schedule,
+    ServerExited,
+    ServesAgain,
+    SignalCommand,
+    StopRequested,
+    StopServer,
+    Unanswered,
+)
+from sturdis.errors import ServerError
+from sturdis.model import liveness
+from sturdis.model.aof.guard import GuardResult
+from sturdis.model.liveness import PROBE_SECONDS
+from sturdis.model.servers import Server
+from sturdis.text.invocation import sturdis
+
+LOG_LINES = 3
+"""How many of the last lines of a server's log are shown."""
+
+LOG_BYTES = 8192
+"""Bytes read from the end of the log to find those lines."""
+
+
+class LocalHost:
+    """Runs one server on a data folder, and at most one command beside it.
+
+    The server has a session of its own, so that Ctrl-C reaches only this program, which then stops
+    the server cleanly. The command shares this program's terminal and process group.
+
+    Args:
+        server: The server binary.
+        folder: The data folder. A server already running on it is adopted at the first start.
+        place: Where the server answers.
+        command: The user's command to run beside the server; empty for none.
+        environ: Variables of the command, beside this program's own.
+        every: Seconds from one probe to the next, and the longest wait for its reply.
+        arguments: More arguments of the server.
+        before_start: Called with the number of each start, before it; returns what was repaired in
+            the data. None: the guard.
+    """
+
+    def __init__(
+        self,
+        server: Server,
+        folder: DataFolder,
+        place: ports.ProbeAddress,
+        command: Sequence[str] = (),
+        environ: Mapping[str, str] = MappingProxyType({}),
+        *,
+        every: float = PROBE_SECONDS,
+        arguments: Sequence[str] = (),
+        before_start: Callable[[int], GuardResult | None] | None = None,
+    ) -> None:
+        self._server = server
+        self._folder = folder
+        self.place = place
+        self.command = CommandBeside(command, environ)
+        self._every = every
+        self._arguments = arguments
+        self._before_start = before_start or self._make_safe
+        self.events: SimpleQueue[Event] = SimpleQueue()
+        """Events of the server and the command, and requests to stop."""
+        self._process: ServerProcess | None = None
+        self._ended_at = 0.0
+        """When the server last ended by itself, by the monotonic clock."""
+        self.note = ""
+        """A note about the data, shown when the server is ready; empty for none."""
+        self._stop_probing = threading.Event()
+
+    @property
+    def data(self) -> str:
+        """The data folder."""
+        return str(self._folder.path)
+
+    def start_server(self, life: int) -> GuardResult | None:
+        """Start the server; return what the guard repaired in its data first, if anything.
+
+        Its replies to PING and its exit are put into `events`.
+
+        Raises:
+            ServerError: `server.missing`.
+            DataError: The guard refuses the data, another server has taken the folder since an
+                adopted one ended, or `data.newer_snapshot`.
+        """
+        self._stop_probing.set()  # Stops the probes of the previous start.
+        self._stop_probing = threading.Event()
+        left_behind = self._folder.left_behind
+        adopted = Adopted(left_behind) if left_behind is not None and life == 1 else None
+        repaired = None if adopted else self._before_start(life)
+        self._process = process = adopted or self._spawned(life)
+        address = f"redis://{self.place.host}:{self.place.port}"
+        self._folder.hold(Holder(os.getpid(), process.pid, address, self.place.socket))
+        _in_background(lambda: self.events.put(ServerExited(life, process.wait())))
+        _in_background(watch, self.place, life, self._every, self.events.put, self._stop_probing)
+        return repaired
+
+    def _make_safe(self, life: int) -> GuardResult | None:
+        repaired = aof_guard.make_safe(self._folder, self._server)
+        if life == 1:
+            self.note = snapshot.compare(self._folder, self._server)
+        return repaired
+
+    def _spawned(self, life: int) -> ServerProcess:
+        command = [self._server.path, str(self._folder.conf), *self._arguments]
+        try:
+            with self._folder.open_log(again=life > 1) as log:
+                return local_process.start(
+                    command, self._folder.path, log, [self._folder.lock_for_server()]
+                )
+        except OSError as error:
+            raise ServerError(
+                "server.missing",
+                f"{self._server.path} cannot be started",
+                why=error.strerror or str(error),
+                do=f"{sturdis()} up --server PATH",
+            ) from error
+
+    def act(self, action: Action) -> None:
+        """Carry out a supervisor action that reports nothing to the user.
+
+        Raises:
+            CommandError: `command.not_found`.
+        """
+        match action:
+            case RunCommand():
+                self.command.start(lambda status: self.events.put(CommandExited(status)))
+            case SignalCommand(signal=number):
+                self.command.signal(number)
+            case StopServer():
+                self._stop_probing.set()
+                if self._process is not None:
+                    self._process.terminate()
+            case KillServer() if self._process is not None:
+                self._process.kill()
+            case Schedule(seconds=seconds, event=event):
+                timer = threading.Timer(seconds, self.events.put, (event,))
+                timer.daemon = True
+                timer.start()
+
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal to a server that this program started, unless it has ended already."""
+        if isinstance(self._process, subprocess.Popen):
+            self._process.send_signal(number)
+
+    def cpu_ticks(self) -> int | None:
+        """Return the processor time that the server has used; None: not known."""
+        return None if self._process is None else local_process.cpu_ticks(self._process.pid)
+
+    def signals(self) -> AbstractContextManager[None]:
+        """Turn SIGINT, SIGTERM and SIGHUP into requests to stop while the context lasts."""
+        return emitted(self.events.put)
+
+    def completed(self, notice: Notice) -> Notice:
+        """Add the end of the server's log, or the time that it was down, to a notice."""
+        match notice:
+            case Ended():
+                self._ended_at = time.monotonic()
+                return replace(notice, last_words=self.log_tail())
+            case ServesAgain():
+                return replace(notice, seconds=time.monotonic() - self._ended_at)
+            case _:
+                return notice
+
+    def log_tail(self) -> str:
+        """Return the last lines of the server's log."""
+        with contextlib.suppress(OSError):
+            with self._folder.log.open("rb") as log:
+                log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_BYTES))
+                lines = log.read().decode(errors="replace").splitlines()
+            return "\n".join([line for line in lines if line.strip()][-LOG_LINES:])
+        return ""
+
+    def close(self) -> None:
+        """Stop all processes with SIGTERM, and with SIGKILL if they do not exit in time."""
+        self.command.close()
+        if self._process is not None:
+            local_process.end(self._process)
+        self._stop_probing.set()
+
+
+def _in_background(target: Callable[..., None], *args: object) -> None:
+    threading.Thread(target=target, args=args, daemon=True).start()
+
+
+INTERVAL = 0.01
+"""Seconds between the first probes of a starting server, which takes about 30 ms."""
+
+
+LONGEST_INTERVAL = 0.1
+"""Maximum seconds between probes while a server loads a large data set."""
+
+
+EmitProbe = Callable[[Replied | Unanswered | Loaded], None]
+
+
+def watch(
+    place: ProbeAddress, life: int, every: float, emit: EmitProbe, stop: threading.Event
+) -> None:
+    """Probe the server with PING until `stop` is set. `life` counts its starts.
+
+    Until it is ready, probes are frequent; then they begin every `every` seconds, which is also the
+    longest wait for a reply.
+    """
+    pause = INTERVAL
+    while not (ready := _probe_start(place, life, emit)) and not stop.wait(pause):
+        pause = min(pause * 1.1, LONGEST_INTERVAL)
+    pause = every
+    while ready and not stop.wait(pause):
+        began = time.monotonic()
+        try:
+            emit(Replied(life, ping(place, seconds=every)))
+        except OSError:
+            emit(Unanswered(life))
+        pause = max(0.0, every - (time.monotonic() - began))
+
+
+def _probe_start(place: ProbeAddress, life: int, emit: EmitProbe) -> bool:
+    """Probe a starting server once; return whether it is ready."""
+    try:
+        reply = ping(place, seconds=REPLY_SECONDS)
+        if not reply.startswith((*liveness.READY, liveness.LOADING)):
+            emit(Replied(life, reply))
+            return False
+        info = server_info(place)
+    except (OSError, ValueError):
+        return False
+    if not runs_with(info, place.conf):
+        return False
+    if total := int(info.get("loading_total_bytes", 0)):
+        emit(Loaded(life, int(info.get("loading_loaded_bytes", 0)), total))
+    emit(Replied(life, reply))
+    return liveness.ready(reply)
+
+
+ONE_REQUEST_SECONDS = 0.1
+"""Repeated signals within this time count as one. Nobody presses Ctrl-C again so soon."""
+
+ONE_HANGUP_SECONDS = 5.0
+"""Repeated SIGHUPs within this time count as one, since closing a terminal sends two."""
+
+
+@contextlib.contextmanager
+def emitted(
+    emit: Callable[[StopRequested], None], now: Callable[[], float] = time.monotonic
+) -> Iterator[None]:
+    """Emit `StopRequested` for SIGINT, SIGTERM and SIGHUP while the block runs.
+
+    timeout(1) sends each signal both to its child and to the child's process group, so the same
+    signal within `ONE_REQUEST_SECONDS` counts once.
+
+    Outside the main thread, where Python handles no signals, this does nothing.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    last: dict[int, float] = {}
+
+    def request_stop(number: int, _frame: FrameType | None) -> None:
+        moment = now()
+        window = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
+        is_new = moment - last.get(number, -math.inf) > window
+        last[number] = moment
+        if is_new:
+            emit(StopRequested(number))
+
+    under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    handled = [
+        candidate for candidate in STOP_SIGNALS if not (under_nohup and candidate is signal.SIGHUP)
+    ]
+    previous_handlers = {number: signal.signal(number, request_stop) for number in handled}
+    try:
+        yield
+    finally:
+        for number, handler in previous_handlers.items():
+            signal.signal(number, handler)

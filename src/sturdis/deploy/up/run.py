@@ -1,0 +1,154 @@
+"""`up`: run a server, and carry out what `deploy/up/supervisor` decides."""
+
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from sturdis.access.local import aof_guard
+from sturdis.data.archive.notices import Notice as ArchiveNotice
+from sturdis.deploy.up import deployment, supervisor
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.supervisor import (
+    Action,
+    Announce,
+    EndReason,
+    Notice,
+    Notify,
+    Ready,
+    RunState,
+    StartServer,
+)
+from sturdis.errors import DataError, PortError, ServerError, SturdisError, suppress_codes
+from sturdis.model import liveness, servers, spec
+from sturdis.model.commands import PLAIN
+from sturdis.model.liveness import Limits
+from sturdis.text.invocation import sturdis
+
+IN_USE = "Address already in use"
+"""What servers log when their port is taken: strerror(EADDRINUSE)."""
+
+FREE_PORT_ATTEMPTS = 3
+"""How many starts are tried when another program takes a port that was free."""
+
+
+def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:
+    """Run the deployment on this machine until a signal stops it or its command ends.
+
+    Args:
+        request: What to run.
+        notify: Called with everything that users should know, as it happens: `Ready` once, when
+            the server is ready. The archiver's notices come from another thread.
+
+    Returns:
+        The command's exit status, or 0 without a command.
+
+    Raises:
+        UsageError: It would listen beyond this machine without a password.
+        SturdisError: `server.…`, `data.…`, `port.…`, `access.…` or `command.…`.
+    """
+    if request.spec.topology == "sentinel":
+        from sturdis.deploy.up.sentinel import run as several
+
+        return several.up(request, notify)
+    deployment.refuse_open(request)
+    for _attempt in range(FREE_PORT_ATTEMPTS - 1):
+        with suppress_codes("port.lost"):
+            return _up_once(request, notify)
+    return _up_once(request, notify)
+
+
+def _up_once(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:
+    limits = Limits(start=liveness.start_budget(spec.maxmemory(request.spec)))
+    with deployment.prepare(request) as prepared:
+        return run_server(prepared.host, limits, lambda: Ready(prepared.announce(notify)), notify)
+
+
+def run_server(
+    host: LocalHost, limits: Limits, ready: Callable[[], Notice], notify: Callable[[Notice], None]
+) -> int:
+    """Run the server of `host` until a signal stops it or its command ends.
+
+    Args:
+        host: The server, and perhaps a command beside it.
+        limits: The time limits of the server.
+        ready: Called once, when the server is ready; returns the notice of that.
+        notify: Called with everything that users should know, as it happens.
+
+    Returns:
+        The command's exit status (128 + n for signal n), or 0 without a command.
+
+    Raises:
+        ServerError: `server.not_ready` or `server.exited`.
+        DataError: No server may start on the data, at the first start or a later one.
+    """
+    state, actions = supervisor.begin(limits, command_wanted=bool(host.command.words))
+    try:
+        with host.signals():
+            _act(actions, host, ready, notify)
+            while not state.over:
+                state, actions = supervisor.step(state, host.events.get())
+                _act(actions, host, ready, notify)
+    finally:
+        host.close()
+    return _outcome(state, host, limits)
+
+
+def _act(
+    actions: Iterable[Action],
+    host: LocalHost,
+    ready: Callable[[], Notice],
+    notify: Callable[[Notice], None],
+) -> None:
+    for action in actions:
+        match action:
+            case StartServer(life=life):
+                if repaired := host.start_server(life):
+                    notify(repaired)
+            case Announce():
+                notify(ready())
+            case Notify(notice=notice):
+                notify(host.completed(notice))
+            case _:
+                host.act(action)
+
+
+def _outcome(state: RunState, host: LocalHost, limits: Limits) -> int:
+    unclean = state.reason is EndReason.ASKED and state.server_status != 0
+    if unclean or state.reason in (EndReason.NOT_READY, EndReason.SERVER_EXITED):
+        raise _failure(state, limits, host.log_tail() or "its log is empty", host.data)
+    return 128 - state.status if state.status < 0 else state.status
+
+
+def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> SturdisError:
+    if state.reason is EndReason.NOT_READY:
+        return ServerError(
+            "server.not_ready",
+            f"the server did not answer PONG within {limits.start:.0f} s",
+            why=last_words,
+            do=f"raise memory.limit in the spec, which also raises this time limit, then "
+            f"{sturdis()} up",
+        )
+    if state.reason is EndReason.SERVER_EXITED and IN_USE in last_words:
+        return PortError(
+            "port.lost",
+            "another program took the server's port",
+            why=last_words,
+            do=f"{sturdis()} up again, or choose another port with --port",
+        )
+    if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
+        # The AOF guard does not read the base file; only the server verifies its checksum.
+        return aof_guard.newer_base_error(Path(data)) or DataError(
+            "data.corrupt",
+            f"the server cannot load the append-only file in {data}",
+            why=last_words,
+            do=f"{PLAIN.sturdis('repair', data)}    shows what of it can be kept, and asks",
+        )
+    code = state.server_status
+    suffix = " when asked to stop" if state.reason is EndReason.ASKED else ""
+    return ServerError(
+        "server.exited",
+        f"the server ended {f'by signal {-code}' if code < 0 else f'with status {code}'}{suffix}",
+        why=last_words,
+        do=f"fix the problem that its last log lines name, then {sturdis()} up",
+    )

@@ -1,0 +1,57 @@
+"""`up --archive` with sentinels: one archiver for the group, which follows a replica."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+
+from sturdis.access.local import archives, members
+from sturdis.access.local.data_folder import AOF_FOLDER
+from sturdis.access.metrics.samples import Sample
+from sturdis.data.archive import segments
+from sturdis.data.archive.notices import Notice
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.replicas import ReplicaChoice
+from sturdis.deploy.up.archiving import archiving
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.sentinel.group import Group, Site
+from sturdis.model.address import Address
+
+
+class GroupArchive:
+    """One archive for the whole group, across failovers. It is recorded under the first server.
+
+    Raises:
+        UsageError: `usage.store`.
+        ArchiveError: The store cannot be used, and no server has data.
+    """
+
+    def __init__(
+        self, request: UpRequest, address: str, site: Site, notify: Callable[[Notice], None]
+    ) -> None:
+        self._request, self._notify = request, notify
+        self._folder = site.path / members.SERVERS[0]
+        self._running = ExitStack()
+        self._samples: Callable[[], list[Sample]] | None = None
+        self.store = open_store(address)
+        archives.recall(self._folder)  # refuses a newer record before a server starts
+        if not any((site.path / name / AOF_FOLDER).exists() for name in members.SERVERS):
+            segments.begin_archive(self.store)
+
+    def start(self, group: Group, find_master: Callable[[], Address]) -> None:
+        """Start the archiver, unless it runs."""
+        if self._samples is not None:
+            return
+        first = group.address(group.servers[0])
+        running = archiving(
+            self._request, self._folder, self.store, first, self._notify,
+            program=group.program, find_server=ReplicaChoice(find_master),
+            recorded_as=str(first.without_login()),
+        )  # fmt: skip
+        self._samples = self._running.enter_context(running)
+
+    def samples(self) -> list[Sample]:
+        """Return the archive's metrics."""
+        return [] if self._samples is None else self._samples()
+
+    def close(self) -> None:
+        """Flush received writes to the store, and stop the archiver."""
+        self._running.close()

@@ -1,0 +1,128 @@
+"""Elects the master of a stopped deployment on this machine, by the files of its servers."""
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.access.local import holdings as stored
+from sturdis.access.local import members
+from sturdis.access.local.data_folder import AOF_FOLDER
+from sturdis.deploy.up.sentinel import layout
+from sturdis.deploy.up.sentinel.layout import Parts
+from sturdis.errors import UsageError
+from sturdis.model.aof import election
+from sturdis.model.aof.election import Holding
+from sturdis.model.render import sentinel_conf
+
+
+@dataclass(frozen=True)
+class ElectedData:
+    """Identifies the data for which a server was elected, to check it again after the start."""
+
+    holding: Holding
+    closed_files: Mapping[str, tuple[int, bytes]]
+    """Fingerprints of the AOF files no longer appended to, whose replacement the position hides."""
+
+    def is_in(self, folder: Path) -> bool:
+        """Return whether a server's folder still has the elected data; later writes may follow."""
+        if self.holding.state == "empty":
+            return True
+        if stored.closed_files(folder) != self.closed_files:
+            return False
+        return stored.claim(folder / AOF_FOLDER).position >= self.holding.position
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of an election; servers are counted from 0."""
+
+    holdings: Sequence[Holding]
+    source: int
+    """The server with the most recent data, which all others will replicate."""
+    master: int
+    """Equal to `source`, unless that cannot run and another server starts with a copy."""
+    surprise: str
+    """Why the previous master does not simply continue; empty if it does."""
+    data: ElectedData | None = None
+
+    def covers(self, number: int) -> bool:
+        """Return whether the elected data is known to include all data of server `number`."""
+        source = self.holdings[self.source]
+        stamp = source.stamp if source.state == "whole" else None
+        return number == self.source or election.covers(stamp, self.holdings[number])
+
+
+def elect(
+    path: Path,
+    parts: Parts,
+    absent: Collection[str],
+    unloadable: Mapping[str, str],
+    promote: str | None,
+) -> Outcome:
+    """Decide which server starts as master; nothing is changed.
+
+    Args:
+        path: The deployment's folder.
+        parts: The deployment's ports and master name.
+        absent: Members that cannot run now.
+        unloadable: Why a server could not load its data, by its name.
+        promote: The user's choice, if any.
+
+    Raises:
+        DataError: `data.undecided`.
+        UsageError: The chosen server has nothing to start with.
+    """
+    closed = [stored.closed_files(path / name) for name in members.SERVERS]
+    holdings = [stored.read(path / name) for name in members.SERVERS]
+    for name, problem in unloadable.items():
+        number = members.SERVERS.index(name)
+        holdings[number] = election.as_damaged(holdings[number], problem)
+    named = _named_master(path, parts)
+    source = election.elect(holdings, named) if promote is None else _chosen(promote, holdings)
+    if source is None:
+        raise members.undecided(path, holdings)
+    runnable = [number for number, name in enumerate(members.SERVERS) if name not in absent]
+    master = source if source in runnable else runnable[0]
+    is_replaced = named is not None and named != source
+    last_master = holdings[named or 0]
+    reasons = {
+        "it was chosen with --promote": promote is not None,
+        f"{members.SERVERS[source]} cannot run, and its data was copied": master != source,
+        "it alone has data; later writes that only the others had are lost": is_replaced
+        and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
+        "the last master has the data of another deployment": is_replaced
+        and named in election.foreign(holdings),
+        f"the data of the last master is {last_master.state}": is_replaced
+        and last_master.state != "whole",
+        "it is further along than the last master": is_replaced,
+    }
+    surprise = next((reason for reason, applies in reasons.items() if applies), "")
+    return Outcome(
+        holdings, source, master, surprise, ElectedData(holdings[source], closed[source])
+    )
+
+
+def _chosen(name: str, holdings: Sequence[Holding]) -> int:
+    holding = dict(zip(members.SERVERS, holdings, strict=True)).get(name)
+    if holding is None or holding.state not in ("whole", "repaired"):
+        raise UsageError(
+            "usage",
+            f"{name} has no data that a server can start with",
+            why=members.describe(holdings),
+            do="choose another server for --promote, or repair this one first",
+        )
+    return members.SERVERS.index(name)
+
+
+def _named_master(path: Path, parts: Parts) -> int | None:
+    """Return the master's index after the latest failover recorded in a sentinel.conf."""
+    known = []
+    for name in members.SENTINELS:
+        with suppress(OSError):
+            text = (path / name / layout.CONF).read_text(errors="replace")
+            known.append(sentinel_conf.known_master(text, parts.master_name))
+    members_named = [master for master in known if master and master.port in parts.servers]
+    return election.named_master(
+        [(master.epoch, parts.servers.index(master.port)) for master in members_named]
+    )

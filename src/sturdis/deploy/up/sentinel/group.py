@@ -1,0 +1,306 @@
+"""Prepares a Sentinel deployment on this machine: folders, ports, election, configurations."""
+
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from queue import SimpleQueue
+
+from msgspec import structs
+
+from sturdis.access.local import data_folder, kept, members, ports
+from sturdis.access.local.data_folder import DataFolder
+from sturdis.access.local.ports import LOOPBACK, ProbeAddress
+from sturdis.access.local.process import Adopted
+from sturdis.access.redis.sentinels import SentinelLinks
+from sturdis.deploy.up import deployment
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.sentinel import cold_start, layout
+from sturdis.deploy.up.sentinel.cold_start import ElectedData, Outcome
+from sturdis.deploy.up.sentinel.layout import Parts
+from sturdis.deploy.up.sentinel.member import GroupEvent, Member
+from sturdis.deploy.up.sentinel.server import ReplicatedServer
+from sturdis.deploy.up.sentinel.watch import MasterWatch
+from sturdis.deploy.up.supervisor import Elected, Failed, Notice, OfMember
+from sturdis.errors import DataError, PortError, SturdisError
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.address import Address, Sentinels
+from sturdis.model.liveness import Limits
+from sturdis.model.render import sentinel_conf
+from sturdis.model.render.redis_conf import ServerSetup
+from sturdis.model.render.sentinel_conf import Peer, SentinelSetup
+from sturdis.model.servers import REDIS_PORT, Offer
+
+ASKED_EVERY = 1.0
+"""Seconds between repeated SIGTERMs to a process that a killed `up` left running."""
+
+
+@dataclass(frozen=True)
+class Group:
+    """The processes of a deployment, none of which runs yet."""
+
+    servers: Sequence[Member]
+    sentinels: Sequence[Member]
+    master: Member
+    """The master at the start; a failover may change it."""
+    addresses: Sentinels
+    links: SentinelLinks
+    password: str
+    password_file: Path
+    events: "SimpleQueue[GroupEvent]"
+    stopping: threading.Event
+    """Set when the deployment ends: a server that ended needs no new master then."""
+    watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
+    program: str | None = None
+    """The path of the members' server program."""
+    longest_script: int = 0
+    """Seconds for which the master may be busy."""
+    elected_for: ElectedData | None = None
+
+    def address(self, member: Member) -> Address:
+        """Return where a member answers, with the password."""
+        return Address(member.at.host, member.at.port, password=self.password)
+
+
+@dataclass(frozen=True)
+class Site:
+    """The state of one `up` that is kept when all members restart to elect a new master."""
+
+    path: Path
+    events: "SimpleQueue[GroupEvent]" = field(default_factory=SimpleQueue)
+    notify: Callable[[Notice], None] = lambda _notice: None
+    unloadable: dict[str, str] = field(default_factory=dict)
+    """Why a server that was elected could not load its data, by its name."""
+    folders: dict[str, DataFolder] = field(default_factory=dict)
+    """The open data folders. They stay locked, as a killed server's child may still hold a lock."""
+    locks: ExitStack = field(default_factory=ExitStack)
+    """Closing this stack unlocks the data folders."""
+
+
+def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why: str = "") -> Group:
+    """Elect a master and prepare all members; `stack` releases them.
+
+    For an election in the middle of a run, pass that run's `site` and the reason `why`.
+
+    Raises:
+        SturdisError: As `deployment.prepare`; `data.undecided`; `spec.topology`: the folder has the
+            data of a single server.
+    """
+    site = site or Site(folder_of(request, stack), locks=stack)
+    default_port = 0 if request.ephemeral else REDIS_PORT
+    wanted = default_port if request.port is None else request.port
+    parts = layout.open_parts(site.path, request.spec.name, wanted)
+    password = layout.open_password(site.path, request.password)
+    folders, errors = _open_members(site, parts)
+    for name, error in errors.items():
+        site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
+    outcome = cold_start.elect(site.path, parts, errors, site.unloadable, request.promote)
+    if why or outcome.surprise:
+        lines = tuple(members.describe(outcome.holdings).splitlines())
+        site.notify(Elected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
+    offer = _choose_server(request, folders, members.SERVERS[outcome.source])
+    addresses = Sentinels(
+        parts.master_name, tuple(Address(LOOPBACK, peer.port) for peer in parts.sentinels)
+    )
+    links = SentinelLinks(
+        parts.master_name, [replace(address, password=password) for address in addresses.addresses]
+    )
+    stack.callback(links.close)
+    watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
+    factory = _MemberFactory(request, site, parts, password, links, watch, offer, errors)
+    servers = factory.servers(folders, outcome)
+    sentinels = [factory.sentinel(folders[name]) for name in members.SENTINELS if name in folders]
+    master = next(member for member in servers if member.at.port == watch.master.port)
+    return Group(
+        servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
+        site.events, factory.stopping, watch, offer.server.path, specs.longest_script(request.spec),
+        outcome.data,
+    )  # fmt: skip
+
+
+def folder_of(request: UpRequest, stack: ExitStack) -> Path:
+    """Return the folder of the deployment; `stack` removes an ephemeral one."""
+    if request.ephemeral:
+        with data_folder.refusing(Path(tempfile.gettempdir())):
+            return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-")))
+    return deployment.folder_of(request)
+
+
+def _open_members(
+    site: Site, parts: Parts
+) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
+    """Return the members' open folders, and the errors of members that cannot run, by name.
+
+    Raises:
+        SturdisError: Another `up` runs there, or too few members could run to accept a write.
+    """
+    folders: dict[str, DataFolder] = {}
+    errors: dict[str, SturdisError] = {}
+    all_ports = (*(peer.port for peer in parts.sentinels), *parts.servers)
+    for name, port in zip((*members.SENTINELS, *members.SERVERS), all_ports, strict=True):
+        try:
+            if name in site.folders:
+                site.folders[name].recreate()
+            else:
+                site.folders[name] = _opened(site.path / name, site.locks)
+            folders[name] = site.folders[name]
+            ports.claim(port, option="--port and a new --data")
+        except (DataError, PortError) as error:
+            if error.code == "data.locked":
+                raise
+            errors[name] = error
+    for names in (members.SERVERS, members.SENTINELS):
+        if len(failed := [errors[name] for name in names if name in errors]) > 1:
+            raise failed[0]
+    return folders, errors
+
+
+def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
+    """Return the program that wrote the data of `source`, or else that of another server."""
+    opened = [folders[name] for name in (source, *members.SERVERS) if name in folders]
+    known = (folder for folder in opened if not folder.fresh and folder.record() is not None)
+    offer = deployment.choose_server(request, next(known, opened[0]))
+    for folder in opened:  # Check that this binary can read each folder's data.
+        deployment.choose_server(replace(request, server=offer.server.path), folder)
+    return offer
+
+
+def _opened(path: Path, stack: ExitStack) -> DataFolder:
+    """Open a member's folder, first stopping any process that a killed `up` left there.
+
+    Sentinels are opened before servers, so that they promote none of those that end.
+    """
+    folder = data_folder.open_folder(path, adopt=True)
+    if folder.left_behind is not None:
+        _terminate(Adopted(folder.left_behind))
+        folder.close()
+        folder = data_folder.open_folder(path)
+    return stack.enter_context(closing(folder))
+
+
+def _terminate(process: Adopted) -> None:
+    """Stop a process, repeating SIGTERM: a replica ignores it while writing its first AOF."""
+    until = time.monotonic() + liveness.STOP_SECONDS
+    while time.monotonic() < until:
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(ASKED_EVERY)
+            return
+    process.kill()
+    process.wait()
+
+
+@dataclass(frozen=True)
+class _MemberFactory:
+    """Makes the members of a deployment."""
+
+    request: UpRequest
+    site: Site
+    parts: Parts
+    password: str
+    links: SentinelLinks
+    watch: MasterWatch
+    offer: Offer
+    troubles: Mapping[str, SturdisError]
+    stopping: threading.Event = field(default_factory=threading.Event)
+
+    def servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
+        """Return the servers, after backing up any data that the master may lack."""
+        servers = []
+        for number, name in enumerate(members.SERVERS):
+            if name not in folders:
+                continue
+            server = self._replicated(folders[name], self.parts.servers[number])
+            servers.append(self._server(server))
+            try:
+                if name not in self.troubles:  # Otherwise it rejoins once it can run.
+                    self._configure(server, number, outcome)
+            except DataError:  # a replica fails the same way at its start, which is reported
+                if number == outcome.master:
+                    raise
+        return servers
+
+    def _configure(self, server: ReplicatedServer, number: int, outcome: Outcome) -> None:
+        is_master = number == outcome.master
+        if not outcome.covers(number):
+            server.keep(outcome.holdings[number])
+        if is_master and number != outcome.source:
+            with data_folder.refusing(server.folder.path):
+                source = layout.server_folder(self.site.path, outcome.source)
+                kept.copy_data(source, server.folder.path)
+        server.copy_from(None if is_master else (LOOPBACK, self.watch.master.port))
+        deployment.remember(server.folder, self.offer)
+        server.elected.set()
+
+    def _replicated(self, folder: DataFolder, port: int) -> ReplicatedServer:
+        archived = self.request.archive is not None
+        setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
+        return ReplicatedServer(
+            self.request.spec, self.offer.server, folder, setup, self.links, self.stopping,
+            self.watch, lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
+        )  # fmt: skip
+
+    def _server(self, server: ReplicatedServer) -> Member:
+        folder = server.folder
+        place = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
+        host = LocalHost(self.offer.server, folder, place, before_start=server.before_start)
+        limits = Limits(
+            start=liveness.start_budget(specs.maxmemory(self.request.spec)),
+            silent_probes=liveness.silent_probes(specs.longest_script(self.request.spec)),
+        )
+        return self._member(folder, host, limits)
+
+    def sentinel(self, folder: DataFolder) -> Member:
+        folder = replace(folder, conf_name=layout.CONF)
+        me = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
+
+        def write_conf(life: int) -> None:
+            # Without its settings a sentinel would listen everywhere, and ask for no password.
+            if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
+                deployment.remember(folder, self.offer)
+                folder.write_conf(sentinel_conf.sentinel_conf(self._setup(folder, me)))
+
+        place = ProbeAddress(LOOPBACK, me.port, folder.conf, self.password)
+        host = LocalHost(
+            self.offer.server, folder, place, arguments=("--sentinel",), before_start=write_conf
+        )
+        return self._member(folder, host, Limits())
+
+    def _is_intact(self, conf: Path) -> bool:
+        with suppress(OSError):
+            return sentinel_conf.is_intact(conf.read_text(errors="replace"))
+        return False
+
+    def _setup(self, folder: DataFolder, identity: Peer) -> SentinelSetup:
+        master = self.watch.master.port
+        # Omit ports that a foreign process holds: Sentinel would make it a replica, or even the
+        # master.
+        named_ports = zip(members.SERVERS, self.parts.servers, strict=True)
+        replicas = [
+            port for name, port in named_ports if port != master and name not in self.troubles
+        ]
+        return SentinelSetup(
+            folder=str(folder.path),
+            bind=LOOPBACK,
+            me=identity,
+            peers=[(LOOPBACK, peer) for peer in self.parts.sentinels if peer != identity],
+            master_name=self.parts.master_name,
+            master=(LOOPBACK, master),
+            replicas=[(LOOPBACK, port) for port in replicas],
+            password=self.password,
+            longest_script=specs.longest_script(self.request.spec),
+        )
+
+    def _member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
+        description = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
+        description = structs.replace(description, password_required=True)
+        member = Member(folder.path.name, description, host, limits, self.site.events)
+        if error := self.troubles.get(member.name):
+            member.trouble = error.code
+        return member

@@ -1,0 +1,220 @@
+"""The directory layout of a Sentinel deployment on this machine.
+
+`sentinel.json` records the ports and the master name, and `password` holds the shared password.
+Each server has an ordinary data folder, and each sentinel a folder with its sentinel.conf.
+"""
+
+import os
+import secrets
+import shutil
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.access.local import data_folder, files, holdings, passwords, ports
+from sturdis.access.local.data_folder import AOF_FOLDER
+from sturdis.access.local.survey import read_head
+from sturdis.deploy.up.sentinel.first_master import Evidence
+from sturdis.errors import AccessError, DataError, SpecError
+from sturdis.model import formats, servers
+from sturdis.model.aof import guard, manifest
+from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.render.sentinel_conf import Peer
+from sturdis.text.invocation import sturdis
+
+RECORD = data_folder.GROUP_RECORD
+PASSWORD = "password"  # noqa: S105  a file's name
+CONF = "sentinel.conf"
+
+SERVERS = 3
+SENTINELS = 3
+
+SENTINEL_PORTS = 20_000
+"""Distance from a server's port to its sentinel's: 6379 and 26379 are the usual ones."""
+
+IS_REPLICA = holdings.IS_REPLICA
+
+FORMER_MASTER = "former-master"
+"""Subfolder in which earlier releases kept the data of a demoted master."""
+
+
+class Parts(Struct, frozen=True):
+    """The master name and ports of a deployment. They never change, as sentinels store them."""
+
+    master_name: str
+    servers: tuple[int, ...]
+    """The servers' ports."""
+    sentinels: tuple[Peer, ...]
+    format: int = formats.FIRST
+
+
+def server_folder(path: Path, number: int) -> Path:
+    """Return the data folder of a server, counted from 0."""
+    return path / f"server-{number + 1}"
+
+
+def sentinel_folder(path: Path, number: int) -> Path:
+    """Return the folder of a sentinel, counted from 0."""
+    return path / f"sentinel-{number + 1}"
+
+
+def open_parts(path: Path, name: str, port: int) -> Parts:
+    """Read the ports and master name of the deployment in `path`; assign them if it is new.
+
+    Args:
+        path: Its folder.
+        name: Its name in the spec.
+        port: The first server's port, for a new deployment; 0 picks free ports.
+
+    Raises:
+        SpecError: `spec.topology`: the data of a single server is there.
+        DataError: `data.foreign` or `data.not_writable`.
+        PortError: A port is taken.
+        FormatError: `format.newer`.
+    """
+    members = (server_folder(path, number) / data_folder.RECORD for number in range(SERVERS))
+    data_folder.refuse_newer(path / RECORD, *members)
+    parts = files.read_value(path / RECORD, Parts)
+    if parts is not None:
+        return parts
+    with data_folder.refusing(path):
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _require_new(path)
+        parts = _arranged(name, port)
+        beside = path / f"{RECORD}.new"
+        files.write_durably(beside, msgspec.json.format(msgspec.json.encode(parts)), private=True)
+        beside.replace(path / RECORD)
+    return parts
+
+
+def _require_new(path: Path) -> None:
+    names = {item.name for item in path.iterdir() if not data_folder.is_of_the_system(item.name)}
+    if names & {AOF_FOLDER, data_folder.RECORD}:
+        new = path.with_name(f"{path.name}-sentinel")
+        first = str(server_folder(new, 0))
+        copied = shell_command("cp", "-a", str(path), first)
+        raise SpecError(
+            "spec.topology",
+            f"{path} has the data of a single server",
+            why="the spec has topology: sentinel, whose servers have a folder each",
+            do=f"mkdir {shell_command(str(new))} && {copied}\n"
+            f"{PLAIN.sturdis('up', '--data', str(new))}    then begins with the copy",
+        )
+    if sentinel_folder(path, 0).name in names:
+        new = path.with_name(f"{path.name}-new")
+        sources = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
+        copied = shell_command(
+            "cp", "-aH", *(str(source) for source in sources if source.exists()), str(new)
+        )
+        raise DataError(
+            "data.foreign",
+            f"{path / RECORD} is missing or damaged",
+            why="it says how the servers and sentinels find each other; their data is still there",
+            do=f"mkdir -m 700 {shell_command(str(new))} && {copied}\n"
+            f"{data_folder.group_start(new)}; it begins with the newest data",
+        )
+    expected = {RECORD, f"{RECORD}.new", PASSWORD}
+    expected |= {server_folder(path, number).name for number in range(SERVERS)}
+    if unexpected := sorted(names - expected):
+        raise DataError(
+            "data.foreign",
+            f"{path} holds other files",
+            why=f"found {', '.join(unexpected[: data_folder.NAMES_SHOWN])}",
+            do=f"{sturdis()} up --data DIR, with a new or empty folder",
+        )
+
+
+def _arranged(name: str, port: int) -> Parts:
+    if port:
+        server_ports = [port + number for number in range(SERVERS)]
+        all_ports = [*server_ports, *(number + SENTINEL_PORTS for number in server_ports)]
+        for wanted in all_ports:
+            ports.claim(wanted, option="--port")
+    else:
+        all_ports = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
+    peers = (Peer(number, secrets.token_hex(20)) for number in all_ports[SERVERS:])
+    return Parts(f"{name}-{secrets.token_hex(3)}", tuple(all_ports[:SERVERS]), tuple(peers))
+
+
+def open_password(path: Path, wanted: str | None) -> str:
+    """Return the deployment's password. A new one gets `wanted`, or a random password.
+
+    Raises:
+        AccessError: `access.denied`: it has another than `wanted`. `access.unreadable`.
+        DataError: `data.not_writable`.
+    """
+    file = path / PASSWORD
+    if not file.exists():
+        with data_folder.refusing(path):
+            new = wanted or secrets.token_urlsafe(24)
+            files.write_durably(file, f"{new}\n".encode(errors="surrogateescape"), private=True)
+    password = passwords.read_new_password(str(file))
+    if wanted not in (None, password):
+        raise AccessError(
+            "access.denied",
+            f"the deployment in {path} has another password",
+            why=f"its sentinels remember the one in {file}",
+            do=f"{sturdis()} up    without --password-file",
+        )
+    return password
+
+
+def evidence(folder: Path) -> Evidence:
+    """Return when a stopped server's AOF was last written, and whether it is empty.
+
+    Data that is damaged counts: the server's start reports that.
+    """
+    parts = folder / AOF_FOLDER
+    try:
+        parsed = manifest.parse((parts / guard.MANIFEST).read_bytes())
+        increments = [parts / os.fsdecode(entry.name) for entry in parsed.increments]
+        base = None if parsed.base is None else parts / os.fsdecode(parsed.base.name)
+        aof_files = increments if base is None else [*increments, base]
+        written = max((file.stat().st_mtime for file in aof_files), default=0.0)
+        has_writes = any(file.stat().st_size for file in increments)
+        is_empty = not has_writes and (base is None or servers.count_keys(read_head(base)) == 0)
+        return Evidence(written, is_empty=is_empty)
+    except FileNotFoundError:
+        return Evidence(is_empty=not parts.exists() or not any(parts.iterdir()))
+    except (OSError, ValueError):
+        return Evidence(is_empty=False)
+
+
+def last_role(folder: Path) -> Literal["master", "replica"] | None:
+    """Return a server's role at its last run; None if its redis.conf cannot be read."""
+    try:
+        conf = (folder / data_folder.CONF).read_text(errors="replace")
+    except OSError:
+        return None
+    return "replica" if IS_REPLICA.search(conf) else "master"
+
+
+def set_aside(folder: Path) -> None:
+    """Move a former master's data aside, so that it can start as an empty replica.
+
+    Data that was set aside earlier is deleted.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    parts, backup = folder / AOF_FOLDER, folder / FORMER_MASTER
+    with data_folder.refusing(folder):
+        if parts.exists():
+            shutil.rmtree(backup, ignore_errors=True)
+            backup.mkdir(mode=0o700)
+            parts.rename(backup / AOF_FOLDER)
+
+
+def hand_over(giver: Path, taker: Path) -> None:
+    """Move the data of one server to another, whose own is set aside.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    set_aside(taker)
+    with data_folder.refusing(taker):
+        if (giver / data_folder.RECORD).exists():
+            shutil.copy2(giver / data_folder.RECORD, taker)
+        (giver / AOF_FOLDER).rename(taker / AOF_FOLDER)

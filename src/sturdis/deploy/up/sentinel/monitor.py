@@ -1,0 +1,206 @@
+"""Follows the servers and sentinels of a running deployment: who is master, and who could be.
+
+A stamp is a counter that is written to the master and replicated, so that each server's files show
+how recent they are. In an election, `up` stops all servers and starts the one with the newest data
+as master.
+"""
+
+import time
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from sturdis.access.local import ports
+from sturdis.access.redis import sentinels
+from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.deploy.up.sentinel.group import Group
+from sturdis.deploy.up.sentinel.member import Member, Reported
+from sturdis.deploy.up.sentinel.watch import find_stamp
+from sturdis.deploy.up.supervisor import TooBusy
+from sturdis.errors import PortError, SturdisError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.aof import stamp as stamps
+from sturdis.model.render.redis_conf import PROMOTABLE
+from sturdis.model.render.sentinel_conf import DOWN_AFTER, PATIENCE, QUORUM, SUSPENDED, down_after
+from sturdis.model.replies import Reply
+
+
+class Monitor:
+    """Monitors a deployment's replication and failovers, from one election to the next."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._links = {
+            member: ReconnectingLink(group.address(member))
+            for member in (*group.servers, *group.sentinels)
+        }
+        self.master = group.master
+        self._lost: dict[Member, float] = {}
+        """When the master ended or was fenced, by the monotonic clock."""
+        self._has_ended = False
+
+    def start(self) -> None:
+        """Start the thread that writes position stamps to the master and fences it if it hangs."""
+        self._group.watch.down_after = down_after(self._group.longest_script) / 1000
+        self._group.watch.start(self._fence, lambda: self.master.cpu_ticks())  # noqa: PLW0108  it changes
+
+    def close(self) -> None:
+        """Write the last stamp, and close the connections."""
+        if self.master in self._lost:
+            self.master.kill()
+        self._group.watch.close()
+        for link in self._links.values():
+            link.close()
+
+    def lose_master(self) -> None:
+        """Note that the master's process has ended."""
+        self._has_ended = True
+        self._lost.setdefault(self.master, time.monotonic())
+
+    def _fence(self, silent: Address) -> None:
+        """Keep a frozen master from acknowledging writes that its successor will not have."""
+        master, group = self.master, self._group
+        if master.at.port == silent.port:
+            if master not in self._lost and not group.watch.is_idle:
+                group.events.put(Reported(master, TooBusy(group.longest_script)))
+            master.fence()
+            self._lost.setdefault(master, time.monotonic())
+
+    def has_elected_data(self, folder: Path) -> bool:
+        """Return whether the elected master has loaded the data that it was elected for."""
+        data = self._group.elected_for
+        if data is None or data.is_in(folder):
+            return True
+        # A server may replace its files by a rewrite as soon as it has loaded a long increment.
+        info = replies.parse(replies.text(self._call(self.master, "INFO", "persistence") or b""))
+        stamp = find_stamp(self._call(self.master, *stamps.READ))
+        return replies.number(info, "aof_rewrites") > 0 and stamp == data.holding.stamp
+
+    def is_replicated(self) -> bool:
+        """Return whether each replica that can run has all data, and may be promoted."""
+        infos = [self._replication(member) for member in self._replicas() if not member.trouble]
+        return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
+
+    def sentinels_agree(self) -> bool:
+        """Return whether the runnable sentinels have discovered each other (CKQUORUM)."""
+        runnable = [member for member in self._group.sentinels if not member.trouble]
+        command = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
+        answers = (replies.text(self._call(member, *command)) for member in runnable)
+        return len(runnable) < QUORUM or all(answer.startswith("OK") for answer in answers)
+
+    def allow_promotion(self) -> None:
+        """Let the sentinels promote replicas that have all data."""
+        for member in self._replicas():
+            info = self._replication(member)
+            if _has_all_data(info) and info.get("slave_priority") == "0":
+                self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
+
+    def follow_failover(self) -> float | None:
+        """Adopt the master that the sentinels name.
+
+        Returns:
+            Seconds since the last master was lost, or 0; None: the master is the same.
+        """
+        master = self._named()
+        if master is None or master is self.master:
+            return None
+        former, lost = self.master, self._lost.get(self.master)
+        # A server that may be ahead of the new master is restarted, which backs up its data first.
+        silent = [
+            replica
+            for replica in self._replicas()
+            if replica is not master and not self._replication(replica)
+        ]
+        for member in (former, *silent):
+            member.kill()
+        self.master, self._lost, self._has_ended = master, {}, False
+        self._group.watch.master = self._group.address(master)
+        return 0.0 if lost is None else time.monotonic() - lost
+
+    def set_down_after(self) -> None:
+        """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
+        name, setting = self._group.addresses.master_name, "down-after-milliseconds"
+        wanted = DOWN_AFTER if self.master in self._lost else down_after(self._group.longest_script)
+        settings = []
+        for member in self._group.sentinels:
+            view = sentinels.fields(self._call(member, "SENTINEL", "MASTER", name))
+            if setting not in view:
+                continue
+            current = replies.number(view, setting)
+            if current != wanted and current < SUSPENDED:
+                self._call(member, "SENTINEL", "SET", name, setting, wanted)
+                current = wanted
+            settings.append(current)
+        if settings:
+            self._group.watch.down_after = min(settings) / 1000
+
+    def why_elect(self) -> str:
+        """Return why an election must replace a lost master; empty if the sentinels can."""
+        lost = self._lost.get(self.master)
+        if lost is None:
+            return ""
+        if not any(map(self._can_take_over, self._replicas())):
+            return "the master was lost, and no running replica had its last position"
+        if self._has_ended and not is_port_free(self.master):
+            return "the master was lost, and another program took its port"
+        if time.monotonic() - lost > PATIENCE:
+            return f"the master was lost, and the sentinels promoted none within {PATIENCE:.0f} s"
+        return ""
+
+    def kill_silent(self) -> None:
+        """Kill the servers that would not react to a request to stop."""
+        for member in self._group.servers:
+            if not self._replication(member):
+                member.kill()
+
+    def _can_take_over(self, member: Member) -> bool:
+        info = self._replication(member)
+        if not info or info.get("slave_priority") == "0":
+            return False
+        master_stamp = self._group.watch.stamp
+        replica_stamp = find_stamp(self._call(member, *stamps.READ))
+        return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
+
+    def _named(self) -> Member | None:
+        """Return the master that the sentinels name."""
+        name = self._group.addresses.master_name
+        views = (
+            sentinels.ask_master(partial(self._call, sentinel), name)
+            for sentinel in self._group.sentinels
+        )
+        port = replies.number(sentinels.choose_master(views), "port")
+        return next((member for member in self._group.servers if member.at.port == port), None)
+
+    def _replicas(self) -> list[Member]:
+        return [member for member in self._group.servers if member is not self.master]
+
+    def _replication(self, member: Member) -> Mapping[str, str]:
+        return replies.parse(replies.text(self._call(member, "INFO", "replication") or b""))
+
+    def _call(self, member: Member, *words: str | int) -> Reply:
+        """Return a member's reply; None: it does not run or answer."""
+        if member.is_over:  # Another program may be listening on its port.
+            return None
+        try:
+            (reply,) = self._links[member].call_all([words])
+        except SturdisError:
+            return None
+        return reply
+
+
+def is_port_free(member: Member) -> bool:
+    """Return whether a member that does not run could listen on its port."""
+    try:
+        ports.claim(member.at.port, option="--port")
+    except PortError:
+        return False
+    return True
+
+
+def _has_all_data(info: Mapping[str, str]) -> bool:
+    """Return whether a replica has completed its sync and is connected to its master.
+
+    `master_sync_in_progress` is also 0 before a sync has begun, so only the link status tells.
+    """
+    return info.get("role") == "slave" and info.get("master_link_status") == "up"

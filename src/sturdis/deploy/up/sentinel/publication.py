@@ -1,0 +1,70 @@
+"""Publishes the current master of a Sentinel deployment to other commands and to Prometheus."""
+
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+
+from sturdis.access.local import members, running
+from sturdis.access.local.ports import LOOPBACK
+from sturdis.data.archive.keys import key_files, recipients
+from sturdis.deploy.up import deployment
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.sentinel.group import Group
+from sturdis.deploy.up.sentinel.member import Member
+from sturdis.model.target import RunningUp, UpServer
+
+if TYPE_CHECKING:
+    from sturdis.deploy.up.sentinel.archiving import GroupArchive
+
+
+class Publication:
+    """The master's metrics endpoint, and its entry in the registry of running `up` processes.
+
+    Raises:
+        PortError: The port of the metrics cannot be listened on.
+    """
+
+    def __init__(self, request: UpRequest, archive: "GroupArchive | None" = None) -> None:
+        self.archive = archive
+        self._request = request
+        self._metrics = deployment.listen_for_metrics(request)
+        if archive is not None:
+            self._metrics.more.append(archive.samples)
+        self._entry = ExitStack()
+        self._last: UpServer | None = None
+
+    def publish(self, group: Group, master: Member) -> UpServer:
+        """Publish `master` in place of the previous one, and return its description."""
+        copies = ", ".join(members.copies(group.password_file.parent))
+        server = structs.replace(
+            master.at,
+            metrics_url=f"http://{LOOPBACK}:{self._metrics.port}/metrics",
+            ephemeral=self._request.ephemeral,
+            sentinels=group.addresses,
+            note=f"the password is in {group.password_file}" + (copies and f"; kept: {copies}"),
+            first_url=master.at.url if self._last is None else self._last.first_url,
+            password_file=str(group.password_file),
+        )
+        # Remove the old entry last, so that commands always find one. With the same port it is the
+        # same file, and must go first.
+        if self._last is not None and self._last.port == server.port:
+            self._entry.close()
+        store = "" if self.archive is None else str(self.archive.store)
+        entry = RunningUp(
+            server,
+            self._request.spec,
+            archive=store,
+            key_files=key_files(),
+            recipients=recipients(),
+        )
+        with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
+            self._entry.enter_context(running.announced(entry))
+        self._last = server
+        self._metrics.serve(group.address(master))
+        return server
+
+    def close(self) -> None:
+        """Remove the registry entry, and close the metrics endpoint."""
+        self._entry.close()
+        self._metrics.close()

@@ -1,0 +1,302 @@
+"""`up` with topology: sentinel: runs three servers and three sentinels until it is stopped."""
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from queue import Empty
+
+from sturdis.access.local import signals
+from sturdis.data.archive.notices import Notice as ArchiveNotice
+from sturdis.deploy.up import deployment, host
+from sturdis.deploy.up.command import CommandBeside
+from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.sentinel import group as groups
+from sturdis.deploy.up.sentinel.group import Group, Site
+from sturdis.deploy.up.sentinel.member import GroupEvent, Member, Over, Reported
+from sturdis.deploy.up.sentinel.monitor import Monitor, is_port_free
+from sturdis.deploy.up.sentinel.publication import Publication
+from sturdis.deploy.up.supervisor import (
+    CommandExited,
+    Elected,
+    Ended,
+    Failed,
+    Loading,
+    Notice,
+    OfMember,
+    Promoted,
+    Ready,
+    ServesAgain,
+    StopRequested,
+)
+from sturdis.errors import SturdisError
+from sturdis.model.address import MASTER_NAME_VARIABLE, SENTINELS_VARIABLE
+
+Notify = Callable[[Notice | ArchiveNotice], None]
+
+RETRY_SECONDS = 5.0
+"""Time until a member that could not run is tried again."""
+
+STARTING_EVERY = 0.1
+"""Poll interval in seconds during startup, until all replicas are in sync."""
+
+EVERY = 0.5
+"""Poll interval in seconds afterwards."""
+
+
+def up(request: UpRequest, notify: Notify) -> int:
+    """Run the deployment on this machine until a signal stops it or its command ends.
+
+    Returns:
+        The command's exit status, or 0 without a command.
+
+    Raises:
+        UsageError: An option does not apply to several servers.
+        SturdisError: As `deploy/up/run.up`, `spec.topology` and `data.undecided`.
+    """
+    deployment.refuse_for_several(request)
+    deployment.require_command(request)
+    notify = _serialized(notify)
+    with signals.unwinding(), ExitStack() as stack:
+        site = Site(groups.folder_of(request, stack), notify=notify, locks=stack)
+        archive = None
+        if request.archive is not None:
+            from sturdis.deploy.up.sentinel.archiving import GroupArchive
+
+            archive = GroupArchive(request, request.archive, site, notify)
+        members_stack = stack.enter_context(ExitStack())
+        group = groups.prepare(request, members_stack, site)
+        publication = stack.enter_context(closing(Publication(request, archive)))
+        if archive is not None:
+            stack.callback(archive.close)  # after the members, whose last writes it stores
+        stack.callback(signals.ignore)
+
+        def elect(why: str) -> Group:
+            members_stack.close()
+            return groups.prepare(replace(request, promote=None), members_stack, site, why)
+
+        with host.emitted(site.events.put):
+            return _Run(group, publication, request.command, site, elect).run()
+
+
+def _serialized(notify: Notify) -> Notify:
+    lock = threading.Lock()
+
+    def locked(notice: Notice | ArchiveNotice) -> None:
+        with lock:
+            notify(notice)
+
+    return locked
+
+
+class _Run:
+    """One run of a deployment; `elect` prepares all members anew after they were stopped."""
+
+    def __init__(
+        self,
+        group: Group,
+        publication: Publication,
+        command: Sequence[str],
+        site: Site,
+        elect: Callable[[str], Group],
+    ) -> None:
+        self._group = group
+        self._monitor = Monitor(group)
+        self._publication = publication
+        self._site = site
+        self._notify = site.notify
+        self._elect = elect
+        self._command = CommandBeside(command, {})
+        self._has_served = False
+        self._command_running = False
+        """Whether the command runs."""
+        self._status: int | None = None
+        """The exit status; None until shutdown begins."""
+        self._error: SturdisError | None = None
+        self._election = ""
+        """Why all members must stop for an election; empty: they go on."""
+        self._retries: dict[Member, float] = {}
+        """When members that could not run are tried again, by the monotonic clock."""
+
+    def run(self) -> int:
+        """Run the deployment until it is stopped, and return the exit status.
+
+        Raises:
+            SturdisError: No server can be master.
+        """
+        try:
+            self._serve()
+            while self._status is None:
+                self._stop_all()
+                if self._status is None:
+                    self._group = self._elect(self._election)
+                    self._monitor, self._election = Monitor(self._group), ""
+                    self._error, self._retries = None, {}
+                    self._serve()
+        finally:
+            self._command.close()
+            self._stop_all()
+        if self._error is not None:
+            raise self._error
+        status = self._status or 0
+        return 128 - status if status < 0 else status
+
+    def _serve(self) -> None:
+        """Start all members, and go on until the end or an election.
+
+        The command starts as soon as a failover is possible.
+        """
+        group, monitor = self._group, self._monitor
+        self._start([group.master])
+        self._check_master()
+        self._start([member for member in group.servers if member is not group.master])
+        if self._should_continue:
+            monitor.start()
+        self._wait_until(monitor.is_replicated)
+        if self._should_continue and (archive := self._publication.archive):
+            archive.start(group, lambda: self._group.watch.master)
+        self._start(group.sentinels)
+        self._wait_until(monitor.sentinels_agree)
+        if not self._should_continue:
+            return
+        self._site.unloadable.clear()
+        serving = self._publication.publish(group, monitor.master)
+        if self._has_served:
+            self._notify(Promoted(serving.url, 0.0))
+        else:
+            self._has_served = True
+            self._notify(Ready(serving))
+            self._begin_command()
+        self._wait_until(lambda: False, EVERY)
+
+    def _check_master(self) -> None:
+        """Call another election unless the master loaded its data. No replica has synced yet."""
+        name = self._group.master.name
+        if self._should_continue and not self._monitor.has_elected_data(self._site.path / name):
+            self._site.unloadable[name] = "its files changed between the election and its start"
+            self._election = f"{name} started without the data that it was elected for"
+
+    @property
+    def _should_continue(self) -> bool:
+        return self._status is None and not self._election
+
+    def _start(self, members: Sequence[Member]) -> None:
+        for member in members if self._should_continue else ():
+            if member.trouble:
+                self._retries[member] = time.monotonic() + RETRY_SECONDS
+            else:
+                member.start()
+        self._wait_until(lambda: all(member.is_ready or member.trouble for member in members))
+
+    def _begin_command(self) -> None:
+        if not self._command.words:
+            return
+        group = self._group
+        environ = deployment.environment(self._monitor.master.at, group.password) | {
+            SENTINELS_VARIABLE: str(group.addresses),
+            MASTER_NAME_VARIABLE: group.addresses.master_name,
+        }
+        self._command = CommandBeside(self._command.words, environ)
+        self._command.start(lambda status: group.events.put(CommandExited(status)))
+        self._command_running = True
+
+    def _stop_all(self) -> None:
+        """Stop the sentinels before they promote anybody, and the master before its replicas."""
+        group, master = self._group, self._monitor.master
+        group.stopping.set()
+        if self._election:
+            for member in group.sentinels:
+                member.ask_to_stop()
+            self._monitor.kill_silent()
+        self._stop(group.sentinels)
+        self._monitor.close()
+        self._stop([master])
+        self._stop([member for member in group.servers if member is not master])
+
+    def _stop(self, members: Sequence[Member]) -> None:
+        for member in members:
+            member.ask_to_stop()
+        while not all(member.is_over for member in members):
+            match event := self._group.events.get():
+                case Over(member=over, error=error):
+                    over.is_over = True
+                    if not self._election and not over.trouble:
+                        self._error = self._error or error
+                case StopRequested() if self._status is not None or not self._election:
+                    for member in members:  # A second request kills them.
+                        member.ask_to_stop()
+                case StopRequested() | CommandExited():
+                    self._handle(event)
+
+    def _wait_until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
+        """Handle events and poll until `holds()` is true, an election is due, or the run ends."""
+        while self._should_continue and not holds():
+            try:
+                self._handle(self._group.events.get(timeout=every))
+            except Empty:
+                self._poll()
+
+    def _handle(self, event: GroupEvent) -> None:
+        match event:
+            case StopRequested(signal=number) if self._command_running:
+                self._command.signal(number)
+            case StopRequested(signal=number):
+                self._status = -number if self._command.words else 0
+            case CommandExited(status=status):
+                self._command_running, self._status = False, status
+            case Over(member=member, error=error):
+                member.is_over = True
+                self._failed(member, error)
+            case Reported(member=member, notice=Ready()):
+                if member.trouble:
+                    self._notify(OfMember(member.name, ServesAgain()))
+                member.is_ready, member.trouble = True, ""
+            case Reported(member=member, notice=notice):
+                self._report(member, notice)
+
+    def _failed(self, member: Member, error: SturdisError | None) -> None:
+        """Go on without a member that cannot run, unless it was elected and never started."""
+        if error is None:
+            self._status = 0
+            return
+        if member is self._monitor.master and not member.is_ready:
+            if error.code == "data.corrupt" and member.name not in self._site.unloadable:
+                self._site.unloadable[member.name] = error.why
+                self._election = f"{member.name} cannot load its data"
+            else:
+                self._status, self._error = 0, error
+            return
+        if member.trouble != error.code:
+            self._notify(OfMember(member.name, Failed(error.code, error.what, error.why)))
+        member.trouble = error.code
+        self._retries[member] = time.monotonic() + RETRY_SECONDS
+
+    def _report(self, member: Member, notice: Notice) -> None:
+        is_master = member is self._monitor.master
+        if is_master and isinstance(notice, Ended):
+            self._monitor.lose_master()
+        if isinstance(notice, Loading):
+            if is_master:  # The replicas load the same data.
+                self._notify(notice)
+        elif not isinstance(notice, Promoted | Elected | OfMember):
+            self._notify(OfMember(member.name, notice))
+
+    def _poll(self) -> None:
+        """Publish the new master after a failover, and retry failed members.
+
+        If the master is lost and the sentinels cannot replace it safely or in time, request an
+        election: all members are stopped, and Sturdis chooses the master itself.
+        """
+        monitor = self._monitor
+        monitor.allow_promotion()
+        seconds = monitor.follow_failover()
+        monitor.set_down_after()
+        if seconds is not None and self._has_served:
+            self._publication.publish(self._group, monitor.master)
+            self._notify(Promoted(monitor.master.at.url, seconds))
+        self._election = monitor.why_elect()
+        for member, due in list(self._retries.items()):
+            if time.monotonic() >= due and is_port_free(member):
+                del self._retries[member]
+                member.start()

@@ -1,0 +1,129 @@
+"""Prepares each start of a server in a Sentinel deployment: its master, and a data backup.
+
+A stamp is a replicated counter that shows how recent a server's data is. In an election, `up`
+compares the stopped servers and starts the one with the newest data as master.
+"""
+
+import re
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from sturdis.access.local import aof_guard, binaries, data_folder, holdings, kept
+from sturdis.access.local.data_folder import DataFolder
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.sentinels import SentinelLinks
+from sturdis.deploy.up.host import LOG_LINES
+from sturdis.deploy.up.sentinel.member import StartCancelledError
+from sturdis.deploy.up.sentinel.watch import MasterWatch, find_stamp
+from sturdis.deploy.up.supervisor import Kept
+from sturdis.errors import SturdisError
+from sturdis.model.address import Address
+from sturdis.model.aof import election
+from sturdis.model.aof import stamp as stamps
+from sturdis.model.aof.election import Holding
+from sturdis.model.aof.guard import GuardResult
+from sturdis.model.render import sentinel_conf
+from sturdis.model.render.redis_conf import Replication, ServerSetup
+from sturdis.model.servers import LOADING_FAILED, Server
+from sturdis.model.spec import Spec
+
+EVERY = 0.1
+"""Seconds between polls for the current master."""
+
+PROOF_SECONDS = 1.0
+"""Longest wait for a stamp which shows that the master has all of this server's data."""
+
+
+@dataclass(frozen=True)
+class ReplicatedServer:
+    """One server of a Sentinel deployment.
+
+    It starts as master only after an election. On any other restart it waits for a reachable
+    master, and replicates that: docs/decisions/sentinel.md#who-is-master.
+    """
+
+    spec: Spec
+    server: Server
+    folder: DataFolder
+    setup: ServerSetup
+    """Its settings, except those for replication."""
+    sentinels: SentinelLinks
+    stopping: threading.Event
+    """Ends the wait for a master."""
+    watch: MasterWatch | None = None
+    on_kept: Callable[[Kept], None] = lambda _kept: None
+    elected: threading.Event = field(default_factory=threading.Event)
+    """Set while its next start is prepared by an election."""
+
+    def copy_from(self, master: tuple[str, int] | None) -> None:
+        """Write its redis.conf as a replica of `master`, or as a master if that is None.
+
+        Raises:
+            DataError: `data.not_writable`.
+        """
+        setup = replace(self.setup, replication=Replication(master))
+        self.folder.write_conf(sentinel_conf.server_conf(self.spec, setup))
+
+    def keep(self, holding: Holding) -> None:
+        """Back up this server's data files, which `holding` describes, and notify the user.
+
+        Raises:
+            DataError: `data.not_writable`.
+        """
+        if done := kept.keep(self.folder.path, holding):
+            path, removed = done
+            self.on_kept(Kept(path, str(holding), removed))
+
+    def before_start(self, life: int) -> GuardResult | None:  # noqa: ARG002  the host passes it
+        """Prepare a start; return what was repaired in its data.
+
+        Raises:
+            DataError: The guard refuses its data, or no copy of it can be kept.
+            StartCancelledError: The deployment ends before there is a master.
+        """
+        if not self.elected.is_set():
+            self._rejoin()
+        self.elected.clear()
+        return aof_guard.make_safe(self.folder, self.server)
+
+    def _rejoin(self) -> None:
+        if self.folder.recreate():
+            self.folder.remember(binaries.record(self.server))
+        holding = holdings.read(self.folder.path)
+        if self._cannot_load():
+            holding = election.as_damaged(holding, "the server cannot load it")
+        master, is_covered = self._wait_for_master(holding)
+        if not is_covered:
+            self.keep(holding)
+        self.copy_from((master.host, master.port))
+
+    def _cannot_load(self) -> bool:
+        last_lines = data_folder.end(self.folder.path).splitlines()[-LOG_LINES:]
+        return any(re.search(LOADING_FAILED, line) for line in last_lines)
+
+    def _wait_for_master(self, holding: Holding) -> tuple[Address, bool]:
+        """Wait for a master; return it, and whether it has all the data described by `holding`."""
+        until = None
+        while not self.stopping.wait(EVERY):
+            master = self._master()
+            if master is None or master.port == self.setup.port:
+                continue
+            try:
+                with Link(master, reply_seconds=PROOF_SECONDS) as link:
+                    is_covered = election.covers(find_stamp(link.call(*stamps.READ)), holding)
+            except SturdisError:
+                continue
+            until = until or time.monotonic() + PROOF_SECONDS
+            if is_covered or holding.was_master or time.monotonic() > until:
+                return master, is_covered
+            if self.watch is not None:
+                self.watch.wanted.set()
+        raise StartCancelledError
+
+    def _master(self) -> Address | None:
+        if self.watch is not None:
+            return self.watch.master
+        named = self.sentinels.master()
+        return named and Address(*named, password=self.setup.password)

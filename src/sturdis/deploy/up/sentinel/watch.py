@@ -1,0 +1,138 @@
+"""Writes position stamps to the master, and fences a master that stops answering.
+
+A stamp records how far the data has come, so that stopped servers can be compared.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from sturdis.access.redis.client import Link
+from sturdis.errors import SturdisError
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.aof import stamp as stamps
+from sturdis.model.aof.stamp import Stamp
+from sturdis.model.render.sentinel_conf import DOWN_AFTER, SUSPENDED
+from sturdis.model.replies import Reply
+
+EVERY = 0.1
+"""Seconds between polls of the master."""
+
+STAMP_EVERY = 0.5
+"""Seconds between two stamps while there are writes."""
+
+HEAD_START = 0.2
+"""How many seconds before a sentinel could mark it as down a silent master is fenced."""
+
+REPLY_SECONDS = DOWN_AFTER / 1000 - HEAD_START
+"""Longest wait for one reply of the master."""
+
+LAST_PAUSE = 10_000
+"""Milliseconds for which writes are held back after the last stamp."""
+
+
+def find_stamp(reply: Reply) -> Stamp | None:
+    """Return the stamp in a reply to `stamp.READ`."""
+    if isinstance(reply, tuple):
+        return next(filter(None, map(find_stamp, reply)), None)
+    return stamps.parse(reply) if isinstance(reply, bytes) else None
+
+
+def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
+    """Return whether a master that has just missed a poll must be fenced.
+
+    Args:
+        silent: Seconds since the first question that it has not answered.
+        down_after: The sentinels' setting, in seconds.
+        is_idle: Whether it is known to have used no processor time during the last question, so
+            that it cannot be running a script.
+    """
+    if silent < REPLY_SECONDS or down_after >= SUSPENDED / 1000:
+        return False
+    # Waiting for one more poll would let the sentinels fail over first.
+    return is_idle or silent + DOWN_AFTER / 1000 >= down_after
+
+
+class MasterWatch:
+    """A thread with a connection to the master; only this thread writes stamps."""
+
+    def __init__(self, master: Address) -> None:
+        self.master = master
+        """The master to watch. The monitor replaces it after a failover."""
+        self.stamp: Stamp | None = None
+        """The last stamp that a master has acknowledged."""
+        self.down_after = DOWN_AFTER / 1000
+        """The sentinels' setting, in seconds."""
+        self.wanted = threading.Event()
+        """Set to request a stamp even if there were no writes."""
+        self._closing = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._seen: tuple[str, int] | None = None
+        """Replication ID and count of changes at the last stamp."""
+        self._due = 0.0
+        self.is_idle = False
+        """Whether the master used no CPU time during the last unanswered poll."""
+
+    def start(
+        self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None] = lambda: None
+    ) -> None:
+        """Begin to watch.
+
+        Args:
+            fence: Called with a master that has been silent for too long.
+            cpu_ticks: Returns the processor time that the master has used; None: not known.
+        """
+        self._thread = threading.Thread(target=self._run, args=(fence, cpu_ticks), daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Write a final stamp and pause writes, so that the stamp is the last data replicated."""
+        self._closing.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
+        watched, polled_at, is_answered = self.master, time.monotonic(), True
+        while not self._closing.wait(EVERY):
+            if watched != self.master:
+                watched, polled_at = self.master, time.monotonic()
+            ticks = cpu_ticks()
+            with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as link:
+                while watched == self.master:
+                    is_last = self._closing.wait(EVERY)
+                    ticks = cpu_ticks()
+                    if is_answered:
+                        polled_at, is_answered = time.monotonic(), False
+                    is_answered = self._stamp(link, is_last=is_last)
+                    if is_last:
+                        return
+                    if not is_answered:  # to the sentinels, BUSY is no answer either
+                        ticks = None
+                        break
+            self.is_idle = ticks is not None and ticks == cpu_ticks()
+            if must_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
+                fence(watched)
+
+    def _stamp(self, link: Link, *, is_last: bool) -> bool:
+        """Write a stamp if one is due; return False if a script keeps the master from answering."""
+        reply = replies.text(link.call("INFO", "replication", "persistence"))
+        if reply.startswith("BUSY"):
+            return False
+        info = replies.parse(reply)
+        if info.get("role") != "master" or info.get("min_slaves_good_slaves") == "0":
+            return True
+        history = info["master_replid"]
+        changes = replies.number(info, "rdb_changes_since_last_save")
+        is_due = (history, changes) != self._seen and time.monotonic() >= self._due
+        if not (is_due or is_last or self.wanted.is_set()):
+            return True
+        stamp = stamps.advance(find_stamp(link.call(*stamps.READ)), history, int(time.time()))
+        pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
+        loaded, *_ = link.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
+        if replies.text(loaded) == stamps.LIBRARY:  # Otherwise the master is refusing all writes.
+            self.stamp, self._seen = stamp, (history, changes + 1)
+        self._due = time.monotonic() + STAMP_EVERY
+        self.wanted.clear()
+        return True

@@ -1,0 +1,114 @@
+"""Checks whether an RDB snapshot that is newer than the AOF beside it holds different data.
+
+A server with both enabled writes a snapshot at shutdown, and the two agree. But a later run with
+`appendonly no` leaves the AOF stale, and starting from that would rerun finished jobs.
+"""
+
+import os
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sturdis.access.local.data_folder import DataFolder
+from sturdis.access.local.survey import survey
+from sturdis.model.aof import forms, guard
+from sturdis.model.aof import manifest as manifests
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Reply
+from sturdis.model.servers import Server
+
+if TYPE_CHECKING:
+    from sturdis.access.redis.client import Link
+
+SETTINGS = (
+    "--save", "", "--appendfsync", "no", "--maxmemory", "0", "--auto-aof-rewrite-percentage", "0",
+    "--databases", "1024", "--enable-debug-command", "yes", "--rename-command", "MODULE", "",
+)  # fmt: skip
+
+
+def compare(folder: DataFolder, server: Server) -> str:
+    """Return a note about data newer than the (already checked) AOF; empty if there is none.
+
+    Both are loaded, one after the other, by servers that only read them.
+
+    Raises:
+        DataError: `data.newer_snapshot`: a snapshot is newer, and holds something else.
+    """
+    if folder.ephemeral or folder.fresh:
+        return ""
+    contents = survey(folder.path)
+    if unloaded := forms.passed_over(contents):
+        doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
+        return f"a server once started empty beside {unloaded.name}: {doctor_command}"
+    note = forms.newer_beside(contents)
+    if not note or contents.newest is None or not contents.newest.is_snapshot:
+        return note
+    try:
+        with tempfile.TemporaryDirectory(prefix="sturdis-") as top:
+            of_file = _digest(server, _linked_file(folder.path, Path(top, "file")), "yes")
+            snapshot = folder.path / contents.newest.name
+            of_snapshot = _digest(server, _linked_snapshot(snapshot, Path(top, "rdb")), "no")
+    except OSError:
+        return note
+    if of_file is None or of_snapshot is None:
+        return note
+    if of_file != of_snapshot:
+        raise forms.newer_snapshot(contents, contents.newest)
+    return ""
+
+
+def _linked_file(folder: Path, copy: Path) -> Path:
+    """Make a folder with symlinks to the AOF, plus a new incremental file that takes all writes."""
+    parts = copy / guard.FOLDER
+    parts.mkdir(parents=True)
+    loaded = manifests.parse((folder / guard.FOLDER / guard.MANIFEST).read_bytes()).loaded
+    for entry in loaded:
+        name = os.fsdecode(entry.name)
+        (parts / name).symlink_to(folder.absolute() / guard.FOLDER / name)
+    last = max((entry.sequence for entry in loaded), default=0)
+    scratch_entry = ManifestEntry(b"own.incr.aof", last + 1, FileKind.INCREMENT)
+    (parts / "own.incr.aof").touch()
+    (parts / guard.MANIFEST).write_bytes(Manifest((*loaded, scratch_entry)).write())
+    return copy
+
+
+def _linked_snapshot(snapshot: Path, copy: Path) -> Path:
+    copy.mkdir()
+    (copy / guard.SNAPSHOT).symlink_to(snapshot.absolute())
+    return copy
+
+
+def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
+    """Load a folder and return the digest of its non-expiring keys; None if loading fails."""
+    from sturdis.access import scratch
+
+    settings = ("--appendonly", appendonly, *SETTINGS)
+    with (
+        suppress(scratch.EndedError),
+        scratch.serving(server.path, folder, settings) as (link, _at),
+    ):
+        _remove_expiring(link)
+        digest = link.call("DEBUG", "DIGEST")
+        return digest if isinstance(digest, bytes) else None
+    return None
+
+
+def _remove_expiring(link: "Link") -> None:
+    """Delete keys with a TTL, such as locks, which might expire between the two digests."""
+    from sturdis.access.redis import client
+
+    info = client.info(link, "keyspace")
+    for name in {} if isinstance(info, Unseen) else info:
+        if name.startswith("db"):
+            client.ask(link, [("SELECT", name.removeprefix("db"))])
+            for keys in client.steps(link):
+                times = client.ask(link, (("PTTL", key) for key in keys))
+                expiring = [key for key, time in zip(keys, times, strict=True) if time != _NEVER]
+                client.ask(link, (("DEL", key) for key in expiring))
+
+
+_NEVER = -1
+"""PTTL's reply for a key without an expiry."""

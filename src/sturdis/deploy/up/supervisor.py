@@ -1,0 +1,436 @@
+"""Supervises the server as a kubelet would: a pure step from (state, event) to (state, actions)."""
+
+from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.model import liveness
+from sturdis.model.aof.guard import GuardResult
+from sturdis.model.liveness import Limits
+from sturdis.model.target import UpServer
+
+
+class Ready(Struct, frozen=True):
+    """The server is ready for the first time."""
+
+    serving: UpServer
+
+
+class Loading(Struct, frozen=True):
+    """The server loads its data: bytes so far, and in total."""
+
+    loaded: int
+    total: int
+
+
+class Answers(Struct, frozen=True):
+    """The server's reply to PING has changed."""
+
+    reply: str
+
+
+class Silent(Struct, frozen=True):
+    """The server has not answered for `seconds`, and is restarted."""
+
+    seconds: float
+
+
+class Overdue(Struct, frozen=True):
+    """A restarted server was not ready within `seconds`, and is restarted again."""
+
+    seconds: float
+
+
+class Ended(Struct, frozen=True):
+    """The server ended by itself, and is restarted."""
+
+    status: int
+    """The exit status; negative for a signal."""
+    wait: float
+    """Seconds until the restart."""
+    last_words: str = ""
+
+
+class ServesAgain(Struct, frozen=True):
+    """The server is ready again, `seconds` after it exited."""
+
+    seconds: float = 0.0
+
+
+class Promoted(Struct, frozen=True):
+    """Sentinels have made another server the master."""
+
+    url: str
+    seconds: float
+    """Time since the last master ended; 0: it did not end by itself."""
+
+
+class Elected(Struct, frozen=True):
+    """All servers were stopped, and the one with the newest data starts as master."""
+
+    master: str
+    why: str
+    holdings: tuple[str, ...]
+    """A line for each server that describes its data."""
+
+
+class Kept(Struct, frozen=True):
+    """A server's data was backed up, since the master is not known to have all of it."""
+
+    path: str
+    holds: str
+    removed: tuple[str, ...] = ()
+    """Older copies that were removed to stay within the bounds."""
+
+
+class Failed(Struct, frozen=True):
+    """One of several servers, or a sentinel, cannot run; the others go on."""
+
+    code: str
+    what: str
+    why: str
+
+
+class TooBusy(Struct, frozen=True):
+    """The master was busy for longer than the spec allows a script to run, and is killed."""
+
+    seconds: int
+    """The spec's limit."""
+
+
+OfServerNotice = (
+    GuardResult
+    | TooBusy
+    | Ready
+    | Loading
+    | Answers
+    | Silent
+    | Overdue
+    | Ended
+    | ServesAgain
+    | Kept
+    | Failed
+)
+
+
+class OfMember(Struct, frozen=True):
+    """A notice about one server or sentinel of a Sentinel deployment."""
+
+    member: str
+    notice: OfServerNotice
+
+
+Notice = OfServerNotice | Promoted | Elected | OfMember
+
+
+class Replied(Struct, frozen=True):
+    """PING was answered; `text` is the reply as the server wrote it, without the line's end."""
+
+    life: int
+    text: str
+
+
+class Unanswered(Struct, frozen=True):
+    """A probe got no reply in time."""
+
+    life: int
+
+
+class Loaded(Struct, frozen=True):
+    """How many bytes of its data the server has loaded."""
+
+    life: int
+    loaded: int
+    total: int
+
+
+class ServerExited(Struct, frozen=True):
+    """The server process ended, with this exit status; negative for a signal."""
+
+    life: int
+    status: int
+
+
+class StartOverdue(Struct, frozen=True):
+    """The time limit of a start is over."""
+
+    life: int
+
+
+class StopOverdue(Struct, frozen=True):
+    """The time limit of a stop is over."""
+
+    life: int
+
+
+class Steady(Struct, frozen=True):
+    """The server has been ready for long enough to reset the restart delay."""
+
+    life: int
+
+
+class RestartDue(Struct, frozen=True):
+    """The restart delay after `life` is over."""
+
+    life: int
+
+
+class CommandExited(Struct, frozen=True):
+    """The command ended, with this exit status; negative for a signal."""
+
+    status: int
+
+
+class StopRequested(Struct, frozen=True):
+    """A signal asked this program to stop."""
+
+    signal: int
+
+
+OfServer = (
+    Replied | Unanswered | Loaded | ServerExited | StartOverdue | StopOverdue | Steady | RestartDue
+)
+"""Events of one server process. Their `life` counts starts, so stale events can be ignored."""
+
+Event = OfServer | CommandExited | StopRequested
+
+
+class StartServer(Struct, frozen=True):
+    """Start the server, for the `life`th time, and probe it."""
+
+    life: int
+
+
+class StopServer(Struct, frozen=True):
+    """Ask the server to save its data and exit (SIGTERM)."""
+
+
+class KillServer(Struct, frozen=True):
+    """Kill the server (SIGKILL)."""
+
+
+class Announce(Struct, frozen=True):
+    """Report that the server is ready, and how to reach it."""
+
+
+class Notify(Struct, frozen=True):
+    """Report what happened."""
+
+    notice: Notice
+
+
+class RunCommand(Struct, frozen=True):
+    """Start the user's command."""
+
+
+class SignalCommand(Struct, frozen=True):
+    """Pass a signal on to the command."""
+
+    signal: int
+
+
+class Schedule(Struct, frozen=True):
+    """Emit `event` after `seconds`."""
+
+    seconds: float
+    event: Event
+
+
+Action = (
+    StartServer
+    | StopServer
+    | KillServer
+    | Announce
+    | Notify
+    | RunCommand
+    | SignalCommand
+    | Schedule
+)
+
+
+class RunPhase(Enum):
+    """The phase of a run."""
+
+    STARTING = auto()
+    SERVING = auto()
+    REPLACING = auto()
+    """The server is being stopped, to be restarted."""
+    WAITING = auto()
+    """There is no server until the restart delay is over."""
+    STOPPING = auto()
+    ENDED = auto()
+
+
+class EndReason(Enum):
+    """Why a run ended."""
+
+    ASKED = "asked to stop"
+    COMMAND_ENDED = "the command ended"
+    NOT_READY = "not ready within the start budget"
+    SERVER_EXITED = "the server ended before it was ever ready"
+
+
+class RunState(Struct, frozen=True):
+    """The state of a run."""
+
+    limits: Limits
+    phase: RunPhase = RunPhase.STARTING
+    life: int = 1
+    """How often the server was started."""
+    served: bool = False
+    """Whether the server has been ready at least once."""
+    reply: str = "+PONG"
+    """The last reply to PING that was reported."""
+    silent: int = 0
+    """Probes in a row without a reply."""
+    wait: float | None = None
+    """Restart delay before the last start, in seconds; None once the server is stable."""
+    command_wanted: bool = False
+    command_running: bool = False
+    reason: EndReason | None = None
+    status: int = 0
+    """The command's exit status if it exited, else the server's; negative for a signal."""
+    server_status: int = 0
+    """The server's exit status at the end of the run; negative for a signal."""
+
+    @property
+    def over(self) -> bool:
+        """Whether the run has ended."""
+        return self.phase is RunPhase.ENDED
+
+
+Step = tuple[RunState, tuple[Action, ...]]
+
+
+def begin(allowed: Limits, *, command_wanted: bool = False) -> Step:
+    """Return the state of a new run, and its first actions."""
+    return _start(RunState(allowed, command_wanted=command_wanted), life=1)
+
+
+def step(state: RunState, event: Event) -> Step:
+    """Return the state and the actions that follow from `event`."""
+    match event:
+        case _ if state.over:
+            return state, ()
+        case StopRequested(signal=signal):
+            return _stop_requested(state, signal)
+        case CommandExited(status=status):
+            return _command_exited(state, status)
+        case _ if event.life != state.life:
+            return state, ()
+        case ServerExited(status=status):
+            return _server_exited(state, status)
+        case _:
+            return _of_living_server(state, event)
+
+
+def _of_living_server(state: RunState, event: OfServer) -> Step:  # noqa: PLR0911  one per event
+    match event, state.phase:
+        case Replied(text=text), RunPhase.STARTING if liveness.ready(text):
+            return _serve(state, text)
+        case Replied(text=text), RunPhase.STARTING | RunPhase.SERVING:
+            return _replied(replace(state, silent=0), text)
+        case Loaded(loaded=loaded, total=total), RunPhase.STARTING:
+            return state, (Notify(Loading(loaded, total)),)
+        case Unanswered(), RunPhase.SERVING:
+            return _unanswered(state)
+        case StartOverdue(), RunPhase.STARTING if not state.served:
+            return _stop(state, EndReason.NOT_READY)
+        case StartOverdue(), RunPhase.STARTING:
+            return _restart(state, Notify(Overdue(state.limits.start)))
+        case StopOverdue(), RunPhase.STOPPING | RunPhase.REPLACING:
+            return state, (KillServer(),)
+        case Steady(), RunPhase.SERVING:
+            return replace(state, wait=None), ()
+        case RestartDue(), RunPhase.WAITING:
+            return _start(state, state.life + 1)
+    return state, ()
+
+
+def _start(state: RunState, life: int) -> Step:
+    starting = replace(state, phase=RunPhase.STARTING, life=life, reply="+PONG", silent=0)
+    return starting, (StartServer(life), Schedule(state.limits.start, StartOverdue(life)))
+
+
+def _serve(state: RunState, reply: str) -> Step:
+    first = not state.served
+    command = (RunCommand(),) if first and state.command_wanted else ()
+    serving = replace(
+        state,
+        phase=RunPhase.SERVING,
+        served=True,
+        command_running=state.command_running or bool(command),
+    )
+    ready: Action = Announce() if first else Notify(ServesAgain())
+    steady = Schedule(liveness.steady_after(state.wait), Steady(state.life))
+    serving, notices = _replied(serving, reply)
+    return serving, (ready, *notices, *command, steady)
+
+
+def _replied(state: RunState, reply: str) -> Step:
+    """Report a PING reply that differs from the previous one, unless it is LOADING."""
+    if reply == state.reply or reply.startswith(liveness.LOADING):
+        return state, ()
+    return replace(state, reply=reply), (Notify(Answers(reply)),)
+
+
+def _unanswered(state: RunState) -> Step:
+    silent = replace(state, silent=state.silent + 1)
+    if silent.silent < state.limits.silent_probes:
+        return silent, ()
+    seconds = state.limits.probe * state.limits.silent_probes
+    return _restart(silent, Notify(Silent(seconds)))
+
+
+def _restart(state: RunState, reason: Notify) -> Step:
+    overdue = Schedule(state.limits.stop, StopOverdue(state.life))
+    return replace(state, phase=RunPhase.REPLACING), (reason, StopServer(), overdue)
+
+
+def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
+    """End the run: at once if there is no server, else when the server has exited."""
+    ending = replace(state, phase=RunPhase.STOPPING, reason=reason, status=status)
+    match state.phase:
+        case RunPhase.WAITING:
+            return replace(ending, phase=RunPhase.ENDED), ()
+        case RunPhase.REPLACING:  # the server is being stopped already
+            return ending, ()
+        case _:
+            return ending, (StopServer(), Schedule(state.limits.stop, StopOverdue(state.life)))
+
+
+def _stop_requested(state: RunState, signal: int) -> Step:
+    """Pass the signal to the command, else stop the server, and kill it at the second signal.
+
+    A command that never ran counts as ended by the signal.
+    """
+    if state.command_running:
+        return state, (SignalCommand(signal),)
+    if state.phase is RunPhase.STOPPING:
+        return state, (KillServer(),)
+    return _stop(state, EndReason.ASKED, -signal if state.command_wanted else 0)
+
+
+def _command_exited(state: RunState, status: int) -> Step:
+    if not state.command_running:
+        return state, ()
+    return _stop(replace(state, command_running=False), EndReason.COMMAND_ENDED, status)
+
+
+def _server_exited(state: RunState, status: int) -> Step:
+    if state.phase is RunPhase.STOPPING:
+        return replace(state, phase=RunPhase.ENDED, server_status=status), ()
+    if not state.served:
+        reason = EndReason.SERVER_EXITED
+        over = replace(state, phase=RunPhase.ENDED, reason=reason, status=status)
+        return replace(over, server_status=status), ()
+    if state.phase is RunPhase.WAITING:
+        return state, ()
+    wait = liveness.next_wait(state.wait)
+    ended = Notify(Ended(status, wait))
+    waiting = replace(state, phase=RunPhase.WAITING, wait=wait)
+    if wait:
+        return waiting, (ended, Schedule(wait, RestartDue(state.life)))
+    started, actions = _start(waiting, state.life + 1)
+    return started, (ended, *actions)

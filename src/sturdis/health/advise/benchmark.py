@@ -1,0 +1,116 @@
+"""Benchmarks BullMQ jobs on a scratch server with the target's settings."""
+
+import re
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from sturdis.access import scratch
+from sturdis.access.local import binaries, process
+from sturdis.access.redis.client import Link, ask
+from sturdis.access.scratch import EndedError
+from sturdis.errors import ServerError
+from sturdis.health.advise.room import Benchmark
+from sturdis.model import servers
+from sturdis.model.address import Address
+from sturdis.model.replies import count, parse, text
+from sturdis.model.servers import Server
+
+COPIED = (
+    "activerehashing", "aof-use-rdb-preamble", "appendfsync", "appendonly", "hz", "io-threads",
+    "no-appendfsync-on-rewrite", "save",
+)  # fmt: skip
+"""Settings that decide how fast a server is."""
+
+_HARMLESS = re.compile(r"[a-z0-9 ]*")
+"""Matches values that cannot inject configuration lines, even from a hostile server."""
+
+JOBS = 3_000
+SECONDS = 20.0
+"""The benchmark ends after `JOBS` jobs or this many seconds, whichever comes first."""
+
+POLL_SECONDS = 0.1
+
+LOAD = "sturdis.health.advise.load"
+COMPLETED = "bull:advise:completed"
+"""The load generator's module, and the key in which its completed jobs are counted."""
+
+
+def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
+    """Measure what a job costs on a server with the same settings as that of `link`.
+
+    Args:
+        link: The server, of which only the settings are read.
+        data_bytes: How much data each job has.
+        asked: The program to run, as for `up --server`; None: one of this machine.
+
+    Raises:
+        ServerError: `server.missing` or another: there is no program; `server.exited`: it ended, or
+            no job was processed.
+    """
+    server = servers.choose(binaries.offers(asked, None)).server
+    settings = [word for name, value in _settings(link) for word in (f"--{name}", value)]
+    with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
+        folder = Path(name)
+        try:
+            with scratch.serving(server.path, folder, settings) as (scratch_link, address):
+                return _measure(scratch_link, address, folder, server, data_bytes)
+        except (EndedError, OSError) as error:
+            raise _not_measured(server, str(error)) from error
+
+
+def _not_measured(server: Server, why: str) -> ServerError:
+    return ServerError(
+        "server.exited",
+        f"{server} could not be measured",
+        why=why or "it ended",
+        do="--server PATH, with another one; or leave --measure out",
+    )
+
+
+def _settings(link: Link) -> Iterator[tuple[str, str]]:
+    """Yield the settings to copy; a server that refuses CONFIG has the defaults copied."""
+    for name in COPIED:
+        reply = link.call("CONFIG", "GET", name)
+        value = text(reply[1]) if isinstance(reply, tuple) and reply else None
+        if value is not None and _HARMLESS.fullmatch(value):
+            yield name, value
+
+
+def _measure(
+    link: Link, address: Address, folder: Path, server: Server, data_bytes: int
+) -> Benchmark:
+    before = _processor(link)
+    arguments = (address.path, str(JOBS), str(data_bytes))
+    with (folder / "load.log").open("wb") as log:
+        load = process.start([*process.RUN_MODULE, LOAD, *arguments], folder, log, ())
+        try:
+            done = _wait(link)
+        finally:
+            load.kill()
+            load.wait()
+    if not done:
+        last_line = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
+        raise _not_measured(
+            server, ": ".join((f"no job was completed in {SECONDS:.0f} s", *last_line))
+        )
+    return Benchmark(str(server), done, data_bytes, _processor(link) - before)
+
+
+def _wait(link: Link) -> int:
+    """Return how many jobs were completed, when all are or the time is over."""
+    end, pause = time.monotonic() + SECONDS, threading.Event()
+    while True:
+        done = count(link.call("ZCARD", COMPLETED))
+        if done >= JOBS or time.monotonic() > end:
+            return done
+        pause.wait(POLL_SECONDS)
+
+
+def _processor(link: Link) -> float:
+    """Return the server's CPU seconds: those of its main thread, if it reports them."""
+    info: Mapping[str, str] = parse(text(ask(link, [("INFO", "cpu")])[0]))
+    suffix = "_main_thread" if "used_cpu_user_main_thread" in info else ""
+    return float(info[f"used_cpu_user{suffix}"]) + float(info[f"used_cpu_sys{suffix}"])

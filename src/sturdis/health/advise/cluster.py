@@ -1,0 +1,52 @@
+"""Combines what was measured on each master of a Redis Cluster."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.advise.room import Room
+from sturdis.health.advise.tuning import Tip
+from sturdis.health.advise.workload import CommandUse, Workload
+
+
+def total_load(loads: Sequence[Workload]) -> Workload:
+    """Return the rates of all masters together, and the processor time of the busiest."""
+    calls: Counter[str] = Counter()
+    spent: Counter[str] = Counter()
+    for use in (use for load in loads for use in load.mix):
+        calls[use.name] += use.calls
+        spent[use.name] += use.microseconds
+    return replace(
+        max(loads, key=lambda load: load.processor or 0.0),
+        queues=sum(load.queues for load in loads),
+        added=sum(load.added for load in loads),
+        finished=sum(load.finished for load in loads),
+        waiting=sum(load.waiting for load in loads),
+        kept=sum(load.kept for load in loads),
+        commands=sum(load.commands for load in loads),
+        growth=sum(load.growth for load in loads),
+        mix=tuple(CommandUse(name, calls[name], time) for name, time in spent.most_common()),
+    )
+
+
+def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
+    """Return each resource's lowest headroom among the masters: a queue lives on only one."""
+    named = (
+        replace(room, seen=f"{master}: {room.seen}") for master in rooms for room in rooms[master]
+    )
+    tightest: dict[str, Room] = {}
+    for room in sorted(named, key=lambda room: (room.times is None, room.times or 0.0)):
+        tightest.setdefault(room.name, room)
+    return tuple(tightest.values())
+
+
+def all_tips(tips: Mapping[str, Sequence[Tip]]) -> tuple[Tip, ...]:
+    """Return the tips of all masters, each once, with the masters that it is for."""
+    masters: dict[Tip, list[str]] = {}
+    for master, its_tips in tips.items():
+        for tip in its_tips:
+            masters.setdefault(tip, []).append(master)
+    return tuple(
+        replace(tip, seen=f"{', '.join(names)}: {tip.seen}") for tip, names in masters.items()
+    )

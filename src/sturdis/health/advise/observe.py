@@ -1,0 +1,117 @@
+"""Samples the statistics and queues of a server. It only reads."""
+
+import statistics
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from sturdis.access.bullmq.search import search_queues
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, ask, ask_each
+from sturdis.errors import TargetError
+from sturdis.health.advise.workload import QueueSize, Sample
+from sturdis.model.address import Address
+from sturdis.model.bullmq import queues
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.model.replies import count, parse, text, texts
+
+SEARCH_SECONDS = 5.0
+"""Longest search for queues: enough for about ten million keys."""
+
+LOOK_SECONDS = 15.0
+"""Approximate time limit for reading the queues that were found."""
+
+MEASURED = 100
+"""Number of queues from which one job is sampled for the size of its data."""
+
+USUAL_BYTES = 150
+"""Assumed size of a job's data if there is no job to measure."""
+
+
+class Observed(NamedTuple):
+    """Two samples of a server."""
+
+    first: Sample
+    last: Sample
+    data_bytes: int
+    """Size of a job's data: the median of one job from each queue."""
+    complete: bool
+    """Whether all queues were found."""
+    coverage: Coverage = Coverage()
+
+
+def observe(address: Address, pause: Callable[[], object]) -> Observed:
+    """Sample a server, or one node of a cluster, twice: before and after `pause`.
+
+    Raises:
+        TargetError: `target.lost`: it was restarted meanwhile; or it does not answer.
+        RefusedError: The user may not read its queues.
+    """
+    with Link(address) as link:
+        search = search_queues(
+            link, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS, one_node=True
+        )
+        snapshots = search.queues
+        data_bytes = _data_bytes(link, snapshots)
+        sizes = _sizes(link, snapshots)
+        first = Sample(time.monotonic(), _statistics(link), sizes)
+    pause()
+    with Link(address) as link:  # a new one: the server may close idle connections
+        # INFO comes first, so that it does not count our reads.
+        at, info = time.monotonic(), _statistics(link)
+        last = Sample(at, info, _sizes(link, snapshots))
+    if first.info.get("run_id") != last.info.get("run_id"):
+        raise TargetError(
+            "target.lost",
+            f"{address} was restarted while it was measured",
+            why="another process answers now",
+            do="run this again when it is stable",
+        )
+    return Observed(first, last, data_bytes, search.coverage.is_complete, search.coverage)
+
+
+def _statistics(link: Link) -> Mapping[str, str]:
+    return parse(text(ask(link, [("INFO", "all")])[0]))
+
+
+def _by_database(
+    snapshots: Iterable[QueueSnapshot],
+) -> Iterable[tuple[int | None, Sequence[QueueSnapshot]]]:
+    for db, group in groupby(snapshots, key=lambda snapshot: snapshot.queue.db):
+        yield db, tuple(group)
+
+
+def _sizes(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
+    sizes = {}
+    for db, in_db in _by_database(snapshots):
+        with keyspace.selected(link, db):
+            commands = (
+                (("GET", snapshot.queue.key("id")), *snapshot.queue.counting())
+                for snapshot in in_db
+            )
+            replies = ask_each(link, commands)
+        for snapshot, (counter, *counts) in zip(in_db, replies, strict=True):
+            is_held = snapshot.is_paused or snapshot.is_limited
+            sizes[snapshot.queue] = QueueSize(count(counter), queues.counted(counts)[0], is_held)
+    return sizes
+
+
+def _data_bytes(link: Link, snapshots: Sequence[QueueSnapshot]) -> int:
+    sizes: list[int] = []
+    for db, in_db in _by_database(snapshots[:MEASURED]):
+        with keyspace.selected(link, db):
+            commands = (
+                [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
+                for snapshot in in_db
+            )
+            jobs = []
+            for snapshot, replies in zip(in_db, ask_each(link, commands), strict=True):
+                last_finished = [job for reply in replies for job in texts(reply)]
+                if snapshot.next_jobs:
+                    jobs.append(snapshot.queue.key(snapshot.next_jobs[0]))
+                elif last_finished:
+                    jobs.append(snapshot.queue.key(last_finished[0]))
+            sizes += map(count, ask(link, (("HSTRLEN", job, "data") for job in jobs)))
+    return round(statistics.median(sizes)) if sizes else USUAL_BYTES

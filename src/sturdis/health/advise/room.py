@@ -1,0 +1,190 @@
+"""Headroom of each resource, as a multiple of the current load."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.health.advise.workload import Workload
+from sturdis.model import replies
+from sturdis.model import spec as specs
+from sturdis.model.facts import Machine, ServerFacts, Unseen
+from sturdis.model.liveness import LOAD_BYTES_PER_SECOND
+from sturdis.text.units import human_bytes, lasting
+
+FULL = 0.8
+"""Usable share of the CPU, maxmemory and maxclients. Above it `verify` warns about the last two,
+and clients queue for the CPU."""
+
+COMFORTABLE = 3.0
+"""Least headroom at which no action is advised: a busy day may double the load, and a migration
+takes time to prepare."""
+
+DOWNTIME_SECONDS = 60.0
+"""Default for the longest acceptable restart."""
+
+FORK_SECONDS = 1.0
+"""How long a fork may stop all clients: workers renew their locks every 15 s."""
+
+COPIES = 3
+"""Peak disk use as a multiple of the data: the file doubles before it is rewritten."""
+
+MONTH = 30 * 86_400
+"""Longest forecast that is reported, in seconds."""
+
+TREND_SECONDS = 60
+"""Minimum measurement in seconds for a memory forecast, unless a backlog is growing.
+
+In a shorter one, growth may only be events and retained jobs filling up to their limits.
+"""
+
+
+class Room(Struct, frozen=True):
+    """The headroom of one resource."""
+
+    name: str
+    times: float | None
+    """Headroom as a multiple of the current load; None if it cannot be measured from here."""
+    seen: str
+
+
+class Benchmark(Struct, frozen=True):
+    """The result of running BullMQ jobs on a scratch server."""
+
+    server: str
+    """The scratch server's product and version."""
+    jobs: int
+    data_bytes: int
+    """Bytes of data in each job."""
+    processor: float
+    """CPU seconds used by the thread that runs commands."""
+
+    @property
+    def most(self) -> float:
+        """Jobs per second that the server could add and process."""
+        return FULL * self.jobs / max(self.processor, 1e-6)
+
+
+def rooms(
+    facts: ServerFacts, load: Workload, downtime: float, benchmark: Benchmark | None = None
+) -> tuple[Room, ...]:
+    """Return the resources, least headroom first and unknown ones last.
+
+    Args:
+        facts: The server.
+        load: Its measured workload.
+        downtime: How long a restart may take, in seconds.
+        benchmark: The throughput of a scratch server with the same settings, if measured.
+    """
+    info = facts.seen_info
+    resources = (
+        _memory(facts, info, load),
+        _processor(load),
+        *(() if benchmark is None else [_benchmark(load, benchmark)]),
+        _restart(info, downtime),
+        *_fork(info),
+        _disk(facts, info),
+        _clients(info),
+    )
+    return tuple(sorted(resources, key=lambda room: (room.times is None, room.times or 0.0)))
+
+
+def _ratio(most: float, used: float) -> float:
+    return max(0.0, most) / max(used, 1e-9)
+
+
+def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room:
+    number = _numbers(info)
+    limit, limited_by = number("maxmemory"), "maxmemory"
+    if not limit and isinstance(facts.machine, Machine):
+        available = facts.machine.memory_limit
+        limit = 0 if isinstance(available, Unseen) else available * specs.MAXMEMORY_PERCENT // 100
+        limited_by = f"what {facts.machine.limited_by} leaves for data; no maxmemory is set"
+    used = replies.counted_memory(info)
+    if not limit or not number("used_memory"):
+        why = f"{human_bytes(used)} are used; no maxmemory is set, and its machine is not visible"
+        return Room("memory", None, why)
+    empty = number("used_memory_startup")
+    evidence = f"{human_bytes(used)} of {human_bytes(limit)} ({limited_by})"
+    free = FULL * limit - used
+    is_trend = load.falls_behind or load.seconds >= TREND_SECONDS
+    if is_trend and load.growth * MONTH > free > 0:
+        grown = human_bytes(round(load.growth * load.seconds))
+        evidence += f"; the data grew by {grown} in {lasting(load.seconds)}: full in "
+        evidence += f"{lasting(free / load.growth)} at that rate"
+    return Room("memory", _ratio(FULL * limit - empty, used - empty), evidence)
+
+
+def _benchmark(load: Workload, benchmark: Benchmark) -> Room:
+    microseconds_per_job = 1e6 * benchmark.processor / benchmark.jobs
+    data_size = human_bytes(benchmark.data_bytes)
+    evidence = (
+        f"{load.finished:.0f} of {benchmark.most:.0f} jobs/s: on this machine {benchmark.server} "
+        f"takes {microseconds_per_job:.0f} µs for a job with {data_size} of data"
+    )
+    return Room("benchmark", _ratio(benchmark.most, load.finished), evidence)
+
+
+def _processor(load: Workload) -> Room:
+    if load.processor is None:
+        return Room("processor", None, "INFO does not report CPU time")
+    used = max(load.processor, load.lasting or 0.0, load.in_scripts)
+    evidence = f"{100 * load.processor:.1f} % of the one core that runs commands"
+    if load.threads > 1:
+        evidence = f"{100 * load.processor:.1f} % of one core, in {load.threads} threads together"
+    if used == load.lasting:
+        evidence += f"; {100 * used:.1f} % since its start, which counts here"
+    elif used > load.processor:
+        evidence += f"; scripts took {100 * used:.1f} % of the time"
+    # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
+    least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
+    if least < COMFORTABLE <= most:
+        return Room("processor", None, f"{evidence}; INFO does not say how busy each one is")
+    return Room("processor", least if least >= COMFORTABLE else most, evidence)
+
+
+def _restart(info: Mapping[str, str], downtime: float) -> Room:
+    number = _numbers(info)
+    size = number("aof_current_size") or number("used_memory_dataset")
+    if not size:
+        return Room("restart", None, "INFO does not say how much a restart loads")
+    seconds = size / LOAD_BYTES_PER_SECOND
+    evidence = f"{human_bytes(size)} load in {lasting(max(1, seconds))} or less"
+    evidence += f", of the {lasting(downtime)} accepted"
+    return Room("restart", _ratio(downtime, seconds), evidence)
+
+
+def _fork(info: Mapping[str, str]) -> Iterator[Room]:
+    """Yield the headroom of the fork pause, if the server has ever forked."""
+    if fork_seconds := _numbers(info)("latest_fork_usec") / 1e6:
+        evidence = f"the last fork blocked all clients for {1000 * fork_seconds:.1f} ms"
+        yield Room("fork", _ratio(FORK_SECONDS, fork_seconds), evidence)
+
+
+def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
+    number = _numbers(info)
+    if info.get("aof_enabled") != "1":
+        return Room("disk", None, "the server keeps no append-only file")
+    free = facts.machine.disk_free if isinstance(facts.machine, Machine) else facts.machine
+    if not isinstance(free, int):
+        return Room("disk", None, free.reason)
+    file, data = number("aof_current_size"), number("aof_base_size", "used_memory_dataset")
+    evidence = f"{human_bytes(free)} free beside a file of {human_bytes(file)}"
+    return Room("disk", _ratio(free + file, COPIES * data), evidence)
+
+
+def _clients(info: Mapping[str, str]) -> Room:
+    number = _numbers(info)
+    connected, most = number("connected_clients"), number("maxclients", "max_clients")
+    if not most:
+        return Room("connections", None, "INFO does not report maxclients")
+    return Room("connections", _ratio(FULL * most, connected), f"{connected} of {most}")
+
+
+def _numbers(info: Mapping[str, str]) -> Callable[..., int]:
+    """Return a function that takes names of INFO fields and returns their largest value, or 0."""
+    return lambda *names: max(replies.number(info, name) for name in names)
+
+
+def first(found: Sequence[Room]) -> Room | None:
+    """Return the first bottleneck; None if no headroom is known."""
+    return next((room for room in found if room.times is not None), None)

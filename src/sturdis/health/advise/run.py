@@ -1,0 +1,157 @@
+"""`advise`: measure a server's workload, estimate its headroom, and suggest how to scale."""
+
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from msgspec import Struct
+
+from sturdis.access.reach.server import Reached, reach
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.errors import TargetError
+from sturdis.health.advise import benchmark as benchmarks
+from sturdis.health.advise import cluster, moves, observe, room, tuning
+from sturdis.health.advise.moves import Verdict
+from sturdis.health.advise.observe import Observed
+from sturdis.health.advise.room import DOWNTIME_SECONDS, Benchmark, Room
+from sturdis.health.advise.tuning import Tip
+from sturdis.health.advise.workload import Workload, between
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.model.address import Address
+from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.facts import ServerFacts
+from sturdis.model.spec import Spec
+from sturdis.model.target import ClusterRequest, TargetRequest
+from sturdis.text.invocation import sturdis
+
+SECONDS = 10.0
+"""Default duration of the measurement."""
+
+
+class Advice(Struct, frozen=True):
+    """The measured workload, and the advice derived from it."""
+
+    target: str
+    load: Workload
+    rooms: Sequence[Room]
+    """Least headroom first."""
+    tips: Sequence[Tip]
+    verdict: Verdict
+    complete: bool
+    """Whether all queues were found."""
+    benchmark: Benchmark | None = None
+    coverage: Coverage = Coverage()
+
+
+def advise(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    seconds: float = SECONDS,
+    downtime: float = DOWNTIME_SECONDS,
+    measure: bool = False,
+    server: str | None = None,
+) -> Advice:
+    """Return a server's headroom, and what to do when it runs out.
+
+    The server is only read. Of a Redis Cluster, all masters are measured at the same time.
+
+    Args:
+        target: As for `verify`.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        seconds: How long to measure.
+        downtime: How long a restart may take, in seconds.
+        measure: Also add and process jobs on a server of its own on this machine.
+        server: The binary for `measure`, as for `up --server`; None picks an installed one.
+
+    Raises:
+        SturdisError: As for `verify.run.call`; `target.not_allowed`: this user may not read the
+            load; `server.…`, with `measure`.
+    """
+    with reach(target, spec, reads_only=True) as reached:
+        observed, failures = _observe_masters(reached, seconds)
+        facts = {master: _facts(master, reached, has_spec=spec is not None) for master in observed}
+        benchmark = None
+        if measure:
+            first = next(iter(observed))
+            with Link(first) as link:
+                benchmark = benchmarks.run(link, observed[first].data_bytes, server)
+    loads, rooms, tips = [], {}, {}
+    for master, observation in observed.items():
+        workload = between(observation.first, observation.last)
+        loads.append(workload)
+        rooms[_name(master)] = room.rooms(facts[master], workload, downtime, benchmark)
+        tips[_name(master)] = tuning.tips(spec or Spec(), facts[master], workload)
+    if reached.kind == "cluster":
+        load = cluster.total_load(loads)
+        headroom, advised = cluster.tightest_rooms(rooms), cluster.all_tips(tips)
+    else:
+        (load,), (headroom,), (advised,) = loads, rooms.values(), tips.values()
+    coverage = _coverage(reached, observed, failures)
+    complete = coverage.is_complete
+    is_replica = any(node.last.info.get("role") == "slave" for node in observed.values())
+    verdict = moves.judge(headroom, load, is_replica=is_replica, coverage=coverage)
+    return Advice(reached.name, load, headroom, advised, verdict, complete, benchmark, coverage)
+
+
+def _coverage(
+    reached: Reached, observed: Mapping[Address, Observed], failures: Sequence[str]
+) -> Coverage:
+    unlisted = sum("://" not in part for part in reached.unreached)
+    return of_nodes([node.coverage for node in observed.values()], failures, unlisted=unlisted)
+
+
+def _facts(master: Address, reached: Reached, *, has_spec: bool) -> ServerFacts:
+    return RedisTarget(master, reached.commands, read_only=True, has_spec=has_spec).observe()
+
+
+def _name(master: Address) -> str:
+    return f"{master.host}:{master.port}"
+
+
+def _observe_masters(reached: Reached, seconds: float) -> tuple[dict[Address, Observed], list[str]]:
+    """Measure all masters side by side; return those that answered, and why others did not.
+
+    Raises:
+        TargetError: None answered, or `target.not_allowed`.
+    """
+    ended = threading.Event()
+    observed, errors = {}, {}
+    with ThreadPoolExecutor(max(1, len(reached.masters))) as pool:
+        pause = partial(ended.wait, seconds)
+        futures = {
+            master: pool.submit(observe.observe, master, pause) for master in reached.masters
+        }
+        try:
+            for master, future in futures.items():
+                try:
+                    observed[master] = future.result()
+                except (RefusedError, TargetError) as error:
+                    errors[master] = error
+        finally:
+            ended.set()  # after Ctrl-C, nobody waits out the time
+    failures = [f"{part} cannot be reached ({why})" for part, why in reached.unreached.items()]
+    if not observed:
+        raise _not_measured(reached.name, next(iter(errors.values()), None), failures)
+    reasons = {master: getattr(error, "why", str(error)) for master, error in errors.items()}
+    return observed, failures + [
+        f"master {_name(master)}: {why}" for master, why in reasons.items()
+    ]
+
+
+def _not_measured(
+    name: str, error: RefusedError | TargetError | None, failures: Sequence[str]
+) -> TargetError:
+    if isinstance(error, TargetError):
+        return error
+    if error is None or "CLUSTERDOWN" in str(error):
+        why = "; ".join(failures) or str(error)
+        do = f"`{sturdis()} doctor` with the same target says which master is missing"
+        return TargetError("target.cluster", f"no master of {name} can be measured", why=why, do=do)
+    return TargetError(
+        "target.not_allowed",
+        f"{name} does not show its load to this user",
+        why=str(error),
+        do="allow the user INFO, SCAN, and to read the queues' keys",
+    )

@@ -1,0 +1,177 @@
+"""A server's workload: the difference between two samples of its statistics and queues."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.model import replies, servers
+from sturdis.model.bullmq import queues
+from sturdis.model.bullmq.queues import Queue
+
+HOUR = 3600
+
+
+SCRIPTS = frozenset({"eval", "evalsha", "fcall"})
+"""Commands that run scripts, and with them nearly all that BullMQ does."""
+
+LEAST_RISE = 0.1
+"""Share of added jobs that must remain unfinished to count as a growing backlog."""
+
+
+class QueueSize(Struct, frozen=True):
+    """The jobs of a queue at one moment."""
+
+    counter: int
+    """BullMQ's id counter: the number of jobs ever added, including those with custom ids."""
+    counts: Mapping[str, int]
+    """Jobs by state."""
+    is_held: bool = False
+    """Whether it is paused, or its rate limit is in effect."""
+
+
+class Sample(Struct, frozen=True):
+    """A server at one moment."""
+
+    at: float
+    """Monotonic time in seconds."""
+    info: Mapping[str, str]
+    queues: Mapping[Queue, QueueSize]
+
+
+class CommandUse(Struct, frozen=True):
+    """How a command was used between the samples."""
+
+    name: str
+    calls: int
+    microseconds: int
+    """Total time of all calls. For a script it includes the commands that the script ran."""
+
+    @property
+    def milliseconds_each(self) -> float:
+        """How long a call took, on average."""
+        return self.microseconds / self.calls / 1000 if self.calls else 0.0
+
+
+class Workload(Struct, frozen=True):
+    """What a server did between two samples; rates are per second."""
+
+    seconds: float
+    queues: int
+    added: float
+    """Jobs that were added."""
+    finished: float
+    """Jobs that were completed, failed or removed."""
+    waiting: int
+    """Jobs that were ready for a worker at the last sample."""
+    kept: float
+    """Growth in the number of retained completed and failed jobs."""
+    commands: float
+    processor: float | None
+    """Share of a core that the thread which runs commands used; None: the server does not say."""
+    system: float
+    """The part of `processor` spent in the kernel, mostly on network I/O with clients."""
+    lasting: float | None
+    """The average of `processor` since the server started; None within its first hour."""
+    growth: float
+    """Bytes by which the data grew."""
+    mix: Sequence[CommandUse]
+    """The commands used, sorted by total time with the largest first."""
+    threads: int = 1
+    """How many threads run commands. With several, `processor` is their sum."""
+    counts_waiting: bool = False
+    """Whether the times in `mix` include waiting for a lock or for data, as on Dragonfly."""
+
+    @property
+    def in_scripts(self) -> float:
+        """Share of the time in which a script ran, and nothing else could; 0: not known."""
+        if self.counts_waiting:
+            return 0.0
+        spent = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
+        return spent / 1e6 / self.seconds
+
+    @property
+    def falls_behind(self) -> bool:
+        """Whether a backlog grows."""
+        return self.added - self.finished > max(1.0, LEAST_RISE * self.added)
+
+
+def between(first: Sample, last: Sample) -> Workload:
+    """Return what a server did between two samples."""
+    seconds = max(last.at - first.at, 0.001)
+    pairs = [(first.queues[queue], now) for queue, now in last.queues.items()]
+    added = sum(max(0, now.counter - before.counter) for before, now in pairs)
+    backlog_growth = sum(
+        queues.unfinished(now.counts) - queues.unfinished(before.counts) for before, now in pairs
+    )
+    retained = sum(_ended(now) - _ended(before) for before, now in pairs)
+
+    def rate(name: str) -> float:
+        return max(0.0, _figure(last.info, name) - _figure(first.info, name)) / seconds
+
+    user, system = _processor_fields(last.info)
+    has_processor = user in last.info
+    is_dragonfly = servers.is_dragonfly(last.info)
+    return Workload(
+        seconds=seconds,
+        queues=len(pairs),
+        added=added / seconds,
+        finished=max(0, added - backlog_growth) / seconds,
+        waiting=sum(_takeable(now) for _before, now in pairs),
+        kept=max(0, retained) / seconds,
+        commands=rate("total_commands_processed"),
+        processor=rate(user) + rate(system) if has_processor else None,
+        system=rate(system),
+        lasting=_since_start(last.info, user, system) if has_processor else None,
+        growth=rate("used_memory" if is_dragonfly else "used_memory_dataset"),
+        mix=_mix(first.info, last.info),
+        threads=max(1, replies.number(last.info, "thread_count")) if is_dragonfly else 1,
+        counts_waiting=is_dragonfly,
+    )
+
+
+def _figure(info: Mapping[str, str], name: str) -> float:
+    value = info.get(name, "0")
+    if name.startswith("used_cpu_") and servers.is_dragonfly(info):
+        # It prints seconds and microseconds without padding: 0.50310 is 0.050310 s.
+        seconds, _point, microseconds = value.partition(".")
+        value = f"{seconds}.{microseconds:0>6}"
+    try:
+        return float(value)
+    except ValueError:
+        return 0.0
+
+
+def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
+    """Return the INFO fields for user and system CPU time: the main thread's, if available."""
+    main_thread = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
+    # Dragonfly reports as its main thread whichever one answers.
+    has_main_thread = main_thread[0] in info and not servers.is_dragonfly(info)
+    return main_thread if has_main_thread else ("used_cpu_user", "used_cpu_sys")
+
+
+def _since_start(info: Mapping[str, str], user: str, system: str) -> float | None:
+    """Return the share of a core since the start; loading counts, so not for the first hour."""
+    uptime = _figure(info, "uptime_in_seconds")
+    return (_figure(info, user) + _figure(info, system)) / uptime if uptime >= HOUR else None
+
+
+def _ended(size: QueueSize) -> int:
+    return sum(size.counts.get(state, 0) for state in queues.FINISHED)
+
+
+def _takeable(size: QueueSize) -> int:
+    return 0 if size.is_held else size.counts.get("waiting", 0) + size.counts.get("prioritized", 0)
+
+
+def _mix(first: Mapping[str, str], last: Mapping[str, str]) -> tuple[CommandUse, ...]:
+    used = []
+    for field, value in last.items():
+        if not field.startswith("cmdstat_"):
+            continue
+        now, before = replies.parts(value), replies.parts(first.get(field, ""))
+        calls = replies.number(now, "calls") - replies.number(before, "calls")
+        spent = replies.number(now, "usec") - replies.number(before, "usec")
+        if calls > 0 and spent >= 0:
+            name = field.removeprefix("cmdstat_").replace("|", " ")
+            used.append(CommandUse(name, calls, spent))
+    return tuple(sorted(used, key=lambda command: -command.microseconds))

@@ -1,0 +1,242 @@
+"""The diagnosis `archive`: the backup is not current or not restorable, or holds lost jobs."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import keys, status
+from sturdis.data.archive.advice import Advice, list_losses
+from sturdis.data.archive.faults import Fault
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.stores.opening import is_bucket
+from sturdis.data.archive.stream.primary import lost_master
+from sturdis.errors import ArchiveError, SturdisError
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
+from sturdis.model import replies
+from sturdis.model.bullmq import expectations
+from sturdis.model.bullmq.expectations import Expectations
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import Manifest
+from sturdis.model.precautions import BEFORE_A_RESTART, restoring_first
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from sturdis.model.spec.rules import archive_advice
+from sturdis.text import units
+
+if TYPE_CHECKING:
+    from sturdis.access.kubernetes.api import Cluster
+
+NO_BACKUP = "there is no backup to restore deleted jobs from"
+
+SHOWN_LOSSES = 3
+"""The finding describes this many of the newest losses; `restore` lists all."""
+
+
+def with_archive(
+    found: Diagnoses,
+    server: Reached,
+    store: str | None = None,
+    expect: Sequence[str] = (),
+    *,
+    repeats: bool = False,
+) -> Diagnoses:
+    """Add the backup's status to the diagnoses.
+
+    The store is `store`, or else the one that `up` uses. Without either, only INFO is checked.
+    `repeats` is true in a round of `watch`, whose cost must be bounded.
+    """
+    up = None if store else server.running
+    address = store or (up.archive if up else "")
+    with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
+        try:
+            if address:
+                return _with_store(found, server, address, expect, repeats=repeats)
+            return _with_info(found, server, repeats=repeats)
+        except SturdisError as error:
+            return _with_unseen(found, error.why)
+
+
+def with_deployed_archive(
+    found: Diagnoses,
+    cluster: "Cluster",
+    spec: Spec,
+    archiver: Manifest | None,
+    stateful_set: Manifest | None = None,
+) -> Diagnoses:
+    """Add what `archive status` finds in `archiver`, the pod that backs up a deployment.
+
+    `stateful_set` is the live one. It shows which tool deploys a change to the spec.
+    """
+    from sturdis.access.kubernetes.troubles import container_statuses
+    from sturdis.data.archive import deployed
+
+    if not spec.archive.store:
+        start = f"{archive_advice(spec)}, then {_how_to_deploy(cluster.commands, stateful_set)}"
+        return found.plus(notes=[f"{NO_BACKUP}; to start one, {start}"])
+    if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
+        return found  # that is the finding `pod.archiver`
+    try:
+        result = deployed.status(cluster, archiver)
+    except SturdisError as error:
+        return _with_unseen(found, error.why)
+    if isinstance(result, Unseen):
+        return _with_unseen(found, result.reason)
+    return with_status(found, result)
+
+
+def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
+    """Return the step that deploys a changed spec. `apply` refuses what another tool manages."""
+    from sturdis.access.kubernetes import owners
+
+    if stateful_set is None:
+        return commands.sturdis("apply")
+    # `render --env` would change which environment the Application deploys.
+    for_render = dataclasses.replace(commands, environment=None)
+    if owners.helm_release(stateful_set):
+        return f"run {for_render.sturdis('render', '--helm')}, and upgrade the Helm release"
+    if owners.git_keeper(stateful_set, ()):
+        return f"run {for_render.sturdis('render')}, commit and push"
+    return commands.sturdis("apply")
+
+
+def _with_store(
+    diagnoses: Diagnoses, server: Reached, address: str, expect: Sequence[str], *, repeats: bool
+) -> Diagnoses:
+    expected = expectations.parse(expect)
+    key_files = server.running.key_files if server.running else ()
+    try:
+        backup = open_backup(address, key_files)
+        result = backup.status(server, use="routine" if repeats else "check")
+    except ArchiveError as error:
+        if error.code == "archive.key":
+            raise  # nothing is known of the archive
+        if error.code == "archive.store" and is_bucket(address):
+            raise  # this shell may lack the archiver's credentials
+        fault = Fault("unknown", f"{error.what}: {error.why}")
+        return diagnoses.plus(_not_current([fault], Advice.of(address, server)))
+    losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
+    return with_status(diagnoses, replace(result, losses=losses))
+
+
+def _is_excused(loss: Loss, expected: Expectations) -> bool:
+    return bool(loss.queues) and all(expected.excuses(loss.kind, queue) for queue in loss.queues)
+
+
+def with_status(found: Diagnoses, result: Status) -> Diagnoses:
+    """Add the findings and the notes of a backup's status."""
+    if certain := [loss for loss in result.losses if loss.is_certain]:
+        others = [replace(other, do=restoring_first(other.do)) for other in found.found]
+        found = replace(found, found=others).plus(_lost(certain, result.advice))
+    if result.faults:
+        found = found.plus(_not_current(result.faults, result.advice))
+    uncertain = [loss for loss in result.losses if not loss.is_certain]
+    if newest := result.suspected or next(reversed(uncertain), None):
+        command = list_losses(result.advice) or result.advice.archive("status")
+        found = found.plus(notes=[f"unknown: {newest.description}; see {command}"])
+    notes = (*result.notes, *result.habits())
+    return found.plus(notes=[f"the backup: {note}" for note in notes])
+
+
+def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
+    advice = Advice.of("STORE", server)
+    if server.kind == "cluster":  # only exports can back it up, and INFO does not show them
+        return diagnoses.plus(notes=[_no_backup(server, advice)])
+    with Link(server.address) as link:
+        problems = _check_server(link)
+        if problems:
+            faults = [Fault("behind", problem) for problem in problems]
+            return diagnoses.plus(_not_current(faults, advice))
+        if repeats:  # `watch` has no use for notes
+            return diagnoses
+        if problems is None and not status.count_archivers(link):
+            return diagnoses.plus(notes=[_no_backup(server, advice)])
+    note = f"an archiver follows the server; its store was not checked: {advice.archive('status')}"
+    return diagnoses.plus(notes=[note])
+
+
+def _no_backup(server: Reached, advice: Advice) -> str:
+    if server.running:
+        return f"{NO_BACKUP}; to start one, give `up` the option --archive STORE"
+    return (
+        "no backup was seen. A backup that works by exporting the queues is not visible on the "
+        "server: if you have one, name its store with --archive STORE. "
+        f"To start a backup: {advice.archive('run')}"
+    )
+
+
+def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
+    newest = losses[::-1]
+    commands = [loss.advice for loss in newest[:SHOWN_LOSSES]]
+    if command := list_losses(advice):
+        commands.insert(0, f"{command}\nwhich lists the losses and asks; or undo one directly:")
+    tracked = tuple(map(_tracked, newest))
+    return Diagnosis(
+        "archive",
+        Severity.SERIOUS,
+        "the server has lost data that the backup holds",
+        units.joined((loss.description for loss in newest), SHOWN_LOSSES),
+        "Lost jobs do not run. The backup keeps them until they are restored, or given up. "
+        f"So {BEFORE_A_RESTART}.",
+        "\n".join(commands),
+        now=True,
+        subjects=tuple(loss.subject for loss in tracked),
+        losses=tracked,
+    )
+
+
+def _tracked(loss: Loss) -> BackedUpLoss:
+    places = [str(queue) for queue in loss.queues]
+    if loss.kind in ("flush", "restart", "rollback"):
+        places.append("")
+    return BackedUpLoss(f"the loss at {loss.id}", loss.time_ms / 1000, tuple(places))
+
+
+def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
+    return Diagnosis(
+        "archive",
+        Severity.SERIOUS,
+        "the backup is not current, or not restorable",
+        "; ".join(fault.message for fault in faults),
+        "If the server's data were lost now, a restore would not bring all of it back.",
+        f"read the archiver's messages, then {advice.archive('status')}",
+        faults=tuple(fault.code for fault in faults),
+    )
+
+
+def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
+    return replace(
+        diagnoses, unseen=(*diagnoses.unseen, Unseen(f"the archive: {reason}", ("archive",)))
+    )
+
+
+def _check_server(link: Link) -> tuple[str, ...] | None:
+    """Return the problems that INFO shows; None if no archiver follows the server."""
+    info = client.info(link, "replication")
+    if isinstance(info, Unseen) or not replies.archivers(info):
+        return None
+    if cause := lost_master(info):
+        return (cause,)
+    end = replies.number(info, "master_repl_offset")
+    seconds = status.STORED_WITHIN
+    stored = status.await_stored(link, end, seconds)
+    if stored is not None and stored < end and _is_heard_from(link):
+        # The archiver's upload interval is recorded only in its store, so allow for the longest.
+        stored = status.await_stored(link, end, status.LONGEST_EVERY)
+        seconds += status.LONGEST_EVERY
+    if stored is None or stored >= end:
+        return ()
+    return (f"{end - stored} bytes are not stored after {seconds:.0f} s",)
+
+
+def _is_heard_from(link: Link) -> bool:
+    """Return whether an archiver still sends acknowledgements, which it does every second."""
+    info = client.info(link, "replication")
+    archivers = () if isinstance(info, Unseen) else replies.archivers(info)
+    return any(replies.number(archiver, "lag") < status.STORED_WITHIN - 1 for archiver in archivers)

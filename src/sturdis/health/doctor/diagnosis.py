@@ -1,0 +1,271 @@
+"""The result of `doctor`: current problems, then standing risks, then errors that are over."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis import errors
+from sturdis.health.doctor.catalog import CATALOG, Trait, ids_with
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.ignore import Rules
+from sturdis.model.precautions import MAY_EMPTY
+from sturdis.model.report import Finding, Severity
+from sturdis.text.units import printable
+
+RANKS = tuple(Severity)
+"""The severities, the worst first."""
+
+FORMER_IDS: Mapping[str, tuple[str, ...]] = {
+    name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
+}
+"""The ids that earlier releases reported a problem under, by its id today."""
+
+RISKS = ids_with(Trait.RISK)
+
+OTHER = "other"
+"""The id by which `--ignore` matches an `Unseen` (a check that could not be made) without ids."""
+
+OUTCOMES_UNKNOWN = "ended is unknown: failed jobs may not be kept"
+"""Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
+get that note too, so it does not affect the exit status."""
+
+OTHER_ERRORS = "logs.other"
+"""The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
+
+HIDES_TROUBLE = frozenset(
+    {"activity", "connection", "masters", "queues", "queues.all", "server", "logs.unknown"}
+)
+"""The ids of the gaps behind which jobs may be stuck."""
+
+OTHERWISE = "if that is not the cause:"
+"""The line of `Diagnosis.do` after which the steps for less likely causes follow."""
+
+
+class BackedUpLoss(Struct, frozen=True):
+    """What `watch` needs to tell a loss in the backup from those that it has seen itself."""
+
+    subject: str
+    at: float
+    places: tuple[str, ...]
+    """Its queues, as in `Diagnosis.place`; an empty name stands for the server."""
+
+
+class Diagnosis(Struct, frozen=True):
+    """One problem."""
+
+    id: str
+    """Listed in docs/findings.md. A check of `verify` for the same problem has the same id."""
+    severity: Severity
+    what: str
+    seen: str
+    """The evidence."""
+    why: str
+    """The likeliest cause, and the consequences. Further lines have other causes."""
+    do: str
+    """What to type next, the likeliest cure first."""
+    node: str = ""
+    """HOST:PORT of the affected Redis Cluster master; empty if not specific to one."""
+    queue: str = ""
+    """The affected queue's name, without its prefix; empty if not specific to one."""
+    since: float | None = None
+    """When the problem began, in seconds since the epoch; None if unknown."""
+    prefix: str | None = None
+    """The queue's key prefix; None if there is no queue, or its prefix is unknown."""
+    db: int | None = None
+    """The queue's database number; None for the target's own database."""
+    now: bool | None = None
+    """Overrides `is_wrong_now`; None: severity and id decide."""
+    kind: str = ""
+    """The problem's name in `queues check`; empty if that command does not find it."""
+    subjects: tuple[str, ...] = ()
+    """The affected parts of the queue, such as `job digest`. `watch` reports each new one."""
+    job_names: tuple[str, ...] = ()
+    """The exact names of the jobs that fail; empty: they may have any name."""
+    is_over: bool = False
+    """Whether evidence shows that the problem has ended. It then ranks below all others."""
+    faults: tuple[str, ...] = ()
+    """The codes of what is wrong with the backup."""
+    losses: tuple[BackedUpLoss, ...] = ()
+    """The losses that the backup holds; each is also one of the `subjects`."""
+
+    @property
+    def is_wrong_now(self) -> bool:
+        """Whether jobs are stopped, harmed or gone; False for a standing risk or a past error."""
+        if self.is_over:
+            return False
+        if self.now is not None:
+            return self.now
+        if self.severity is Severity.SERIOUS:
+            return self.id not in RISKS
+        return self.severity is Severity.CRITICAL
+
+    def in_brief(self) -> "Diagnosis":
+        """Return a copy with only the likeliest cause, and its cure."""
+        cure = self.do.partition(f"\n{OTHERWISE}\n")[0]
+        if MAY_EMPTY in cure:  # the restore follows the last risky step
+            cure = self.do
+        return replace(self, why=self.why.partition("\n")[0], do=cure)
+
+    @property
+    def place(self) -> str:
+        """The queue's display name, with prefix and database; empty if there is no queue."""
+        if self.prefix is None:
+            return printable(self.queue)
+        return str(Queue(self.prefix, self.queue, self.db))
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """All ids by which `--ignore` matches this problem."""
+        return self.id, *self.former_ids, *([self.kind] if self.kind else [])
+
+    def about(self, queue: Queue) -> "Diagnosis":
+        """Return a copy that is attributed to `queue`."""
+        return replace(self, queue=queue.name, prefix=queue.prefix, db=queue.db)
+
+    @property
+    def former_ids(self) -> tuple[str, ...]:
+        """The ids of this problem in earlier releases."""
+        return FORMER_IDS.get(self.id, ())
+
+
+class LoggedError(Struct, frozen=True):
+    """The errors in a log that share a signature and are not about Redis."""
+
+    signature: str
+    count: int
+    first: str
+    """The position of the earliest, such as `line 7 of worker.log`."""
+    last: str
+
+
+class Diagnoses(Struct, frozen=True):
+    """The problems of one deployment, and what could not be checked."""
+
+    target: str
+    found: Sequence[Diagnosis]
+    unseen: Sequence[Unseen]
+    """Why some facts are missing."""
+    notes: Sequence[str] = ()
+    """Remarks on the examination's scope, and on unusual states that may be intended."""
+
+    passed: Sequence[Finding] = ()
+    """The checks of `verify` that passed."""
+    coverage: Coverage | None = None
+    """How complete the search for queues was; None if no server was examined."""
+    accepted: Sequence[Diagnosis] = ()
+    """The problems that the user has accepted. They are not in `found`, and set no status."""
+    accepted_unseen: Sequence[Unseen] = ()
+    """The checks that could not be made and match an ignore rule. They are not in `unseen`."""
+    next_steps: Sequence[str] = ()
+    """What to try if jobs are stuck although nothing is wrong now."""
+    queues: Sequence[Queue] = ()
+    """The queues that were read."""
+    other_errors: Sequence[LoggedError] = ()
+    """The most frequent errors in the logs that are not about Redis."""
+    facts: Sequence[tuple[str, str]] = ()
+    """What is unusual, whatever its cause: each a place as in `Diagnosis.place`, and a text."""
+    commands: Commands = PLAIN
+    doubtful: Sequence[str] = ()
+    """The queues whose jobs wait behind active ones that may hang, or may have no worker."""
+    last_completion: float | None = None
+    """Seconds since a job of any queue completed; None if none was seen."""
+
+    def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
+        """Return a copy with further problems, each at its rank, and further notes."""
+        return replace(self, found=ranked([*self.found, *diagnoses]), notes=(*self.notes, *notes))
+
+    @property
+    def jobs_now(self) -> str:
+        """`trouble` if something is wrong now, `ok` if that is ruled out, else `unknown`."""
+        if self.is_wrong_now:
+            return "trouble"
+        is_hidden = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
+        return "unknown" if is_hidden or self.doubtful or not self.queues else "ok"
+
+    @property
+    def is_wrong_now(self) -> bool:
+        """Whether a problem that is not accepted stops jobs, or has deleted some."""
+        return any(diagnosis.is_wrong_now for diagnosis in self.found)
+
+    @property
+    def exit_status(self) -> int:
+        """1 if there are problems, else 3 if some facts are missing, else 0."""
+        if self.found:
+            return errors.CHECK_FAILED
+        return errors.UNDETERMINED if self.unseen else errors.OK
+
+    @property
+    def verdict(self) -> str:
+        """`wrong`, `unknown` or `well`, as the exit status says."""
+        return {errors.CHECK_FAILED: "wrong", errors.UNDETERMINED: "unknown"}.get(
+            self.exit_status, "well"
+        )
+
+    @property
+    def counts(self) -> str:
+        """A summary: `2 problems: 1 critical, 1 minor; 1 accepted`."""
+        accepted = len(self.accepted) + len(self.accepted_unseen)
+        return self._problems + (f"; {accepted} accepted" if accepted else "")
+
+    @property
+    def _problems(self) -> str:
+        if not self.found:
+            gaps = {name for missing in self.unseen for name in missing.ids}
+            if gaps & {OTHER_ERRORS, "logs.unknown"}:
+                return "the log has errors that Sturdis cannot explain"
+            if any(name.startswith("logs.") for name in gaps):
+                return "undetermined: the log is empty, or could not be read in full"
+            if self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes):
+                return "no problems found, but not everything was visible"
+            return "no problems"
+        tally = Counter(diagnosis.severity for diagnosis in self.found)
+        parts = (f"{tally[rank]} {rank.value}" for rank in RANKS if tally[rank])
+        if len(self.found) == 1:
+            return f"1 problem ({self.found[0].severity.value})"
+        return f"{len(self.found)} problems: {', '.join(parts)}"
+
+
+def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+    """Return distinct diagnoses: current problems, risks, then past errors, each by severity."""
+
+    def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
+        return not diagnosis.is_wrong_now, diagnosis.is_over, RANKS.index(diagnosis.severity)
+
+    return tuple(sorted(dict.fromkeys(found), key=rank))
+
+
+def ids_of(unseen: Unseen) -> tuple[str, ...]:
+    """Return the ids by which `--ignore` matches a check that could not be made."""
+    return unseen.ids or (OTHER,)
+
+
+def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
+    """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
+
+    A gap with several ids stays in `unseen` with those that no rule matches.
+    """
+    remaining, accepted = [], list(result.accepted)
+    for diagnosis in result.found:
+        if rules.accept(diagnosis.ids, diagnosis.queue, diagnosis.prefix):
+            accepted.append(diagnosis)
+        else:
+            remaining.append(diagnosis)
+    unseen, accepted_unseen = [], list(result.accepted_unseen)
+    for missing in result.unseen:
+        accepted_ids = tuple(name for name in ids_of(missing) if rules.accept_unseen(name))
+        if accepted_ids:
+            accepted_unseen.append(Unseen(missing.reason, accepted_ids))
+        if remaining_ids := tuple(name for name in ids_of(missing) if name not in accepted_ids):
+            unseen.append(Unseen(missing.reason, remaining_ids))
+    return replace(
+        result,
+        found=tuple(remaining),
+        unseen=tuple(unseen),
+        accepted=tuple(accepted),
+        accepted_unseen=tuple(accepted_unseen),
+    )

@@ -1,0 +1,567 @@
+"""The facts that `doctor` judges: a deployment's objects, node and volume, and its server."""
+
+import math
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import cached_property
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.health.doctor.history import History
+from sturdis.health.doctor.twins import Twins
+from sturdis.model import replies
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.expectations import Expectation
+from sturdis.model.bullmq.failures import FailedJob, FailureGroup
+from sturdis.model.bullmq.problems import Problem
+from sturdis.model.bullmq.queues import (
+    FINISHED,
+    WORKERS_WAIT_IN,
+    MemoryShare,
+    Queue,
+    QueueSnapshot,
+    of_connection,
+)
+from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.commands import Commands
+from sturdis.model.facts import ServerFacts, Unseen
+from sturdis.model.manifests import Kind, Manifest
+
+
+class Client(Struct, frozen=True):
+    """A connection, from a line of CLIENT LIST."""
+
+    address: str
+    """HOST:PORT, or PATH:0 for a Unix socket."""
+    name: str
+    idle: int
+    """Seconds since its last command."""
+    command: str
+    """The connection's last or currently blocking command, in lower case."""
+    flags: str
+    library: str
+    """Name of its client library, if it reported one."""
+    pending: int
+    """Bytes of unread replies."""
+    db: int | None = None
+    """The selected database; None if it is the one that `doctor` is connected to."""
+    age: int | None = None
+    """Seconds since it was opened; None if unknown."""
+    queued: int = 0
+    """Bytes of commands that it has sent, and that the server has not yet run."""
+    is_anonymous_resp3: bool = False
+    """Whether it uses RESP3 and reported no library to a server that would have recorded one."""
+
+    @property
+    def blocks(self) -> bool:
+        """Whether it waits in a blocking command."""
+        return "b" in self.flags
+
+    @property
+    def has_fetched(self) -> bool:
+        """Whether the last command is a worker's blocking read, such as BZPOPMIN."""
+        return self.command in WORKERS_WAIT_IN
+
+    @property
+    def is_nameless_worker(self) -> bool:
+        """Whether the connection blocks like a worker's, but has no name to identify its queue."""
+        return self.blocks and self.has_fetched and not self.name
+
+    @property
+    def host(self) -> str:
+        """Its address without the port."""
+        return self.address.rpartition(":")[0]
+
+
+class Reconnect(Struct, frozen=True):
+    """A worker's blocking connection whose predecessor was closed during its first read."""
+
+    client: Client
+    seconds: float
+    """Time from the opening of the old connection to that of the new one."""
+
+
+class QueueSample(QueueSnapshot, frozen=True):
+    """A queue's snapshot plus checks of a sample of its jobs. The sets of ids are partial."""
+
+    highest: int = 0
+    """The highest auto-generated id among the sampled jobs."""
+    active: frozenset[str] | None = None
+    """Ids of active jobs; None if not sampled."""
+    unlocked: frozenset[str] = frozenset()
+    """Active jobs without a lock."""
+    missing: frozenset[str] = frozenset()
+    """Ids in `wait` or `active` whose job hash does not exist."""
+    twice: frozenset[str] = frozenset()
+    """Ids that the lists contain more than once."""
+    legacy: tuple[str, ...] = ()
+    """Repeatable jobs in the format of BullMQ 5."""
+    is_checked: bool = False
+    """Whether the `stalled-check` key exists, which running workers set periodically."""
+
+    @property
+    def held(self) -> int:
+        """How many jobs wait for a paused queue to be resumed; 0 if it is not paused."""
+        return self.waiting + self.counts.get("paused", 0) if self.is_paused else 0
+
+    @property
+    def is_worked_on(self) -> bool:
+        """Whether a worker is processing one of its jobs, or may be."""
+        if self.active is None:
+            return self.counts.get("active", 0) > 0
+        return bool(self.active - self.unlocked)
+
+
+OVERDUE_SECONDS = 5
+"""How long a delayed job may be overdue before it counts as waiting: an idle worker fetches it at
+once."""
+
+
+SETTLE_SECONDS = 10
+"""A queue that has stopped or grown for less than this may only have a restart or a burst."""
+
+SERVED_SECONDS = 600
+"""If a job ran within this time, missing workers may just be restarting."""
+
+BACKLOG_JOBS = 20
+"""Minimum number of waiting jobs that can count as a backlog."""
+
+
+class Standstill(Struct, frozen=True):
+    """Ages and TTLs, in seconds, that help explain why no job of a queue is fetched."""
+
+    waited: float = 0.0
+    """Age of the job that is next in line."""
+    busy: float | None = None
+    """Running time of the most recently fetched active job; None if unknown or none is active."""
+    finished: float | None = None
+    """Time since the newest kept job finished; None if no finished job is kept."""
+    checked: float | None = None
+    """TTL of the `stalled-check` key, which only workers set; None if the key is missing."""
+    limited: float | None = None
+    """TTL of the `limiter` key; infinite without an expiry, None if the key is missing."""
+
+
+class Failures(Struct, frozen=True):
+    """How many of a queue's jobs failed with no attempts left."""
+
+    failed: int
+    finished: int
+    """The total that `failed` is a share of: recently finished jobs, or all jobs ever added."""
+    last: float
+    """Seconds since the newest failure."""
+    reason: str = ""
+    """The newest failure's error; empty if not read."""
+
+
+class Published(Struct, frozen=True):
+    """How the jobs of a queue of Bull ended while `doctor` listened to its channels."""
+
+    seconds: float
+    completed: int
+    failures: Sequence[FailedJob]
+
+
+class QueueSamples(Struct, frozen=True):
+    """Two samples of a queue, taken seconds apart, and all other evidence about that queue."""
+
+    before: QueueSample
+    after: QueueSample
+    orphans: frozenset[str] = frozenset()
+    """Always empty, and kept for compatibility. `ServerActivity.check` reports orphaned jobs."""
+    judged: int = 0
+    failures: Failures | None = None
+    """The failure rate; None if too few failed jobs are kept to compute one."""
+    standstill: Standstill = Standstill()
+    """Only observed if jobs wait and none was fetched, or active jobs have no lock."""
+    history: History | None = None
+    """Recent events and sampled jobs; None if they were not read."""
+    seconds: float = 0.0
+    """Time between the two samples; 0 if unknown."""
+    expected: Expectation = Expectation()
+    is_examined: bool = True
+    """False if `watch` skipped the queue this round. `before` and `after` are then identical."""
+    failed_groups: Sequence[FailureGroup] | None = None
+    """The newest jobs in `failed`, grouped by error; None if there are none or they were not
+    read."""
+    failed_in_events: Sequence[FailedJob] = ()
+    """Failures from the whole events stream, read only if failed jobs may have been removed."""
+    published: Published | None = None
+    twins: Twins = Twins()
+    largest: tuple[int, str, str] | None = None
+    """The size in bytes, the name and the job of the largest field of a few jobs."""
+    schedulers: Sequence[tuple[Scheduler, str]] = ()
+    """The schedulers that are due next, each with the beginning of its jobs' ids."""
+
+    @property
+    def queue(self) -> Queue:
+        """The queue's prefix, name and database."""
+        return self.after.queue
+
+    @property
+    def name(self) -> str:
+        """The queue's display name, such as `bull:mails`."""
+        return str(self.queue)
+
+    @property
+    def failed_jobs(self) -> int:
+        """How many failed jobs are kept."""
+        return self.after.counts.get("failed", 0)
+
+    @property
+    def is_at_concurrency(self) -> bool:
+        """Whether as many jobs were active as the global concurrency allows."""
+        limit = self.history.limits.concurrency if self.history else 0
+        return (
+            0 < limit <= max(sample.counts.get("active", 0) for sample in (self.before, self.after))
+        )
+
+    @property
+    def stands_still(self) -> bool:
+        """Whether jobs were waiting all the time and none was fetched, for whatever reason.
+
+        An idle worker fetches the next job within milliseconds.
+        """
+        samples = self.before, self.after
+        finished = [[sample.counts.get(state, 0) for state in FINISHED] for sample in samples]
+        added = self.after.counter - self.before.counter
+        # A new job with lifo or a higher priority becomes the next one although none was fetched.
+        only_grew = 0 < added == self.after.waiting - self.before.waiting
+        return (
+            self.is_examined
+            and all(sample.waiting or sample.held for sample in samples)
+            and (self.before.next_jobs == self.after.next_jobs or only_grew)
+            and self.before.active == self.after.active
+            and finished[0] == finished[1]
+        )
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether jobs wait behind active ones that have run twice as long as any recent job."""
+        longest = max(self.history.durations if self.history else (), default=0)
+        return self.stands_still and (self.standstill.busy or 0) > 2 * longest
+
+    @property
+    def has_lost_its_mark(self) -> bool:
+        """Whether the `stalled-check` key, which workers renew, was missing at every read."""
+        # A single miss may be a renewal.
+        key_existed = (
+            self.before.is_checked,
+            self.after.is_checked,
+            self.standstill.checked is not None,
+        )
+        return self.history is not None and not any(key_existed)
+
+    @property
+    def may_settle(self) -> bool:
+        """Whether the queue stopped or began to grow so recently that it needs another sample."""
+        history, after = self.history, self.after
+        if history is None or after.is_paused:
+            return False
+        if not self.stands_still:
+            waits = (job.waited for job in (*history.waiting, *history.prioritized))
+            grows = after.waiting > max(BACKLOG_JOBS, self.before.waiting)
+            return grows and max(waits, default=0) < SETTLE_SECONDS
+        worked = math.inf if history.last_work is None else history.last_work
+        had_workers = not self.has_lost_its_mark or worked < SERVED_SECONDS
+        is_held = after.is_worked_on or after.is_limited
+        return had_workers and not is_held and min(self.standstill.waited, worked) < SETTLE_SECONDS
+
+
+class KeyCheck(Struct, frozen=True):
+    """The result of `queues check` on a sample of the keys."""
+
+    problems: Sequence[Problem] = ()
+    gaps: Sequence[str] = ()
+    """Descriptions of the keys and lists that were not checked."""
+    examined: Sequence[Queue] = ()
+    """The queues whose parents and schedulers were examined, or a sample of them."""
+
+
+class Latency(Struct, frozen=True):
+    """One event of LATENCY LATEST."""
+
+    age: int
+    """Seconds since it last exceeded the threshold."""
+    last: int
+    longest: int
+    """The event's highest latency. This and `last` are in milliseconds."""
+
+
+class DiskSample(Struct, frozen=True):
+    """The state of the append-only file at one moment."""
+
+    at: float
+    """Seconds, by the monotonic clock."""
+    turns: int | None
+    """How often the fsync thread has gone to sleep, which rises with each fsync. Read just before
+    the other fields; None if the process is not visible."""
+    size: int
+    """Bytes of the file."""
+    is_syncing: bool
+    """Whether an fsync is running."""
+
+
+class Denial(Struct, frozen=True):
+    """One entry of ACL LOG."""
+
+    reason: str
+    """`auth`, `command`, `key` or `channel`."""
+    name: str
+    """The command, key or channel that was denied."""
+    user: str
+    """The user's name; empty unless ACL USERS lists it, since it may be a mistyped password."""
+    command: str
+    """The client's command; `evalsha` if a script was denied."""
+    host: str
+    count: int
+    age: float
+    """Seconds since the most recent of these denials."""
+    is_user_missing: bool = False
+    """Whether ACL USERS was read and lacks the user."""
+
+
+class SlowCommand(Struct, frozen=True):
+    """An entry of SLOWLOG, without the arguments that may hold a job's data."""
+
+    age: float
+    seconds: float
+    command: str
+    """In lower case."""
+    key: str
+    """Its first key; empty if it has none."""
+    host: str
+
+
+class Load(Struct, frozen=True):
+    """INFO before and after a pause in which `doctor` adds almost no load of its own."""
+
+    seconds: float
+    before: Mapping[str, str]
+    """The fields of INFO, with the statistics of commands."""
+    after: Mapping[str, str]
+    slow: Sequence[SlowCommand] = ()
+    """Entries of SLOWLOG, newest first; empty if that command is refused."""
+
+
+class ServerActivity(Struct, frozen=True, dict=True):
+    """What happened in a server between two samples."""
+
+    seconds: float
+    """Time between the samples."""
+    before: Mapping[str, str]
+    """The fields of INFO in the first sample."""
+    after: Mapping[str, str]
+    """The fields of INFO in the second sample."""
+    disk_samples: Sequence[DiskSample] = ()
+    latencies: Mapping[str, Latency] = msgspec.field(default_factory=dict)
+    clients: Sequence[Client] | Unseen = ()
+    queues: Sequence[QueueSamples] | Unseen = ()
+    memory: Sequence[MemoryShare] | Unseen = ()
+    skipped: str = ""
+    """Describes the queues and jobs skipped for lack of time; empty if none were."""
+    coverage: Coverage = Coverage()
+    """How complete the search for queues was."""
+    denials: Sequence[Denial] = ()
+    """The newest entries of ACL LOG, if it may be read."""
+    flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
+    """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
+    check: KeyCheck | Unseen = KeyCheck()
+    skipped_at_start: Sequence[Denial] | Unseen = ()
+    """Entries of ACL LOG for commands that were denied while the server loaded its AOF."""
+    denied_to_default: Sequence[str] = ()
+    """BullMQ's writes that the user `default` may not run, so the next AOF load would skip them."""
+    reconnects: Sequence[Reconnect] = ()
+    load: Load | None = None
+    """CPU and command statistics; None if not measured."""
+
+    @property
+    def seen_queues(self) -> Sequence[QueueSamples]:
+        """The queues; none if they could not be read."""
+        return () if isinstance(self.queues, Unseen) else self.queues
+
+    @property
+    def seen_clients(self) -> Sequence[Client]:
+        """The connections; none if they could not be listed."""
+        return () if isinstance(self.clients, Unseen) else self.clients
+
+    @cached_property
+    def workers(self) -> Mapping[str, Sequence[Client]]:
+        """All connections, keyed by their name without the per-worker `:w:` suffix."""
+        by_name: dict[str, list[Client]] = {}
+        for client in self.seen_clients:
+            by_name.setdefault(client.name.partition(":w:")[0], []).append(client)
+        return by_name
+
+    def workers_of(self, queue: Queue) -> list[Client]:
+        """Return the connections of the workers of a queue."""
+        named = [] if queue in self.only_named else self._named_in_database(queue)
+        # A Python worker gives its name to all its connections. Only the blocking one counts,
+        # whose last command is CLIENT SETNAME until the worker first waits for a job.
+        pooled = {
+            client
+            for client in self.workers.get(queue.base, ())
+            if not (client.has_fetched or client.command.startswith("client"))
+        }
+        return [client for client in named if client not in pooled] or named
+
+    @cached_property
+    def script_clients(self) -> Sequence[Client]:
+        """The connections whose last command was a script, as with producers and workers."""
+        return [client for client in self.seen_clients if client.command in ("eval", "evalsha")]
+
+    def _named_in_database(self, queue: Queue) -> list[Client]:
+        return [client for client in self.named_for(queue) if client.db == queue.db]
+
+    @cached_property
+    def only_named(self) -> frozenset[Queue]:
+        """The queues of Bull that have connections with their name, but no sign of a worker.
+
+        Late releases of Bull 3 name every connection, also those of producers. Earlier ones leave
+        the connection that fetches unnamed.
+        """
+        if any(client.has_fetched for client in self.workers.get("", ())):
+            return frozenset()
+        without_worker = set()
+        for queue in self.seen_queues:
+            is_served = (
+                queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on
+            )
+            if is_served or not queue.after.is_of_bull:
+                continue
+            named = self._named_in_database(queue.queue)
+            if named and not any(client.has_fetched for client in named):
+                without_worker.add(queue.queue)
+        return frozenset(without_worker)
+
+    def named_for(self, queue: Queue) -> list[Client]:
+        """Return the connections that are named for a queue, in whatever database."""
+        return [client for name in queue.worker_names for client in self.workers.get(name, ())]
+
+    @cached_property
+    def listened_to(self) -> Sequence[Queue]:
+        """The queues that have connected workers, derived from connection names."""
+        queues: set[Queue] = set()
+        for name, clients in self.workers.items():
+            for client in () if name.endswith((":qe", ":qs")) else clients:
+                named = of_connection(name, client.db)
+                decoded = {
+                    queue for queue in named if queue.base != name and queue.name.isprintable()
+                }
+                queues |= decoded or (named if client.has_fetched else set())
+        return sorted(queues - self.only_named, key=str)
+
+    @cached_property
+    def unused_by_producers(self) -> Sequence[Queue]:
+        """The queues that workers listen to, and to which no job was ever added."""
+        samples = (queue.after for queue in self.seen_queues)
+        used = {sample.queue for sample in samples if sample.counter or any(sample.counts.values())}
+        return [queue for queue in self.listened_to if queue not in used]
+
+    @cached_property
+    def has_unnamed_clients(self) -> bool:
+        """Whether unidentified workers may exist: a connection is unnamed, or none is visible."""
+        return isinstance(self.clients, Unseen) or "" in self.workers
+
+    @cached_property
+    def has_sentinels(self) -> bool:
+        """Whether Sentinels watch the server: they name their connections `sentinel-ID-cmd`."""
+        return any(name.startswith("sentinel-") and name.endswith("-cmd") for name in self.workers)
+
+    @cached_property
+    def nameless_workers(self) -> int:
+        """How many connections wait for jobs as workers do, without the name of a queue."""
+        return sum(client.is_nameless_worker for client in self.seen_clients)
+
+    @property
+    def fsyncs(self) -> int:
+        """In how many samples an fsync was running."""
+        return sum(sample.is_syncing for sample in self.disk_samples)
+
+    @cached_property
+    def script_errors(self) -> tuple[int, int]:
+        """Failed script calls at each sample, excluding refusals such as OOM or NOSCRIPT."""
+        return _script_errors(self.before), _script_errors(self.after)
+
+    def risen(self, name: str) -> int:
+        """Return how much a counter of INFO rose; 0 if it is no number, or was reset."""
+        before, after = self.before.get(name, "0"), self.after.get(name, "0")
+        if before.isdecimal() and after.isdecimal():
+            return max(0, int(after) - int(before))
+        return 0
+
+    def number(self, name: str) -> int:
+        """Return a number of the second INFO; 0 if it is missing."""
+        return replies.number(self.after, name)
+
+
+def _script_errors(info: Mapping[str, str]) -> int:
+    failed = replies.calls(info, "eval", "evalsha", counter="failed_calls")
+    by_state = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
+    unexplained = failed - sum(replies.errors(info, word) for word in by_state)
+    return max(0, min(unexplained, replies.errors(info, "WRONGTYPE") + replies.errors(info, "ERR")))
+
+
+VOLUME_ATTACHMENT = Kind(
+    "storage.k8s.io", "v1", "VolumeAttachment", "volumeattachments", namespaced=False
+)
+"""Records which volume is attached to which node."""
+
+
+NO_POD = Unseen("there is no running pod")
+"""Placeholder for the server's and the container's facts when no pod is running."""
+
+NOT_SAMPLED = Unseen("the server's activity was not sampled")
+"""Placeholder for the `ServerActivity` of a server that was not sampled."""
+
+
+class Filesystem(Struct, frozen=True):
+    """The file system that holds the data, in bytes."""
+
+    free: int
+    total: int
+
+
+class ContainerFacts(Struct, frozen=True):
+    """Facts that only the server's container shows."""
+
+    disk: Filesystem | Unseen
+    stale: frozenset[str] | Unseen
+    """Keys of the Secret whose password is not the one that the server was started with. They are
+    compared by salted digests, and never shown."""
+
+
+class DeploymentFacts(Struct, frozen=True):
+    """Everything observed about a deployment in a cluster."""
+
+    target: str
+    commands: Commands
+    """Builds the command lines that messages suggest for the deployment."""
+    now: datetime
+    state: DeploymentState
+    node: Manifest | Unseen | None
+    """The pod's node; None if it has none, or that node does not exist."""
+    is_set_seen: bool = True
+    """Whether the StatefulSet could be looked up; False if it may exist although `state` has
+    none."""
+    declared: Sequence[Manifest] = ()
+    """Nodes that were declared off: they have the taint out-of-service."""
+    attached: Sequence[Manifest] | Unseen = ()
+    """VolumeAttachments of the claim's volume."""
+    answers: bool | Unseen = False
+    """Whether the pod still answers; only asked if its node does not report."""
+    server: ServerFacts | Unseen = NO_POD
+    inside: ContainerFacts | Unseen = NO_POD
+    activity: ServerActivity | Unseen = NOT_SAMPLED
+    log: str = ""
+    """The end of the running server's log."""
+    unseen: Sequence[Unseen] = ()
+    """Why other objects could not be read."""
+    stranded: Sequence["DeploymentFacts"] = ()
+    """The facts of the deployment's other pods that are on nodes which have stopped reporting."""
+    kubelet_error: str = ""
+    """Why the kubelet of a node that still counts as ready does not answer; empty if it does."""
+    silent_nodes: Sequence[Manifest] = ()
+    """All nodes of the cluster that do not report."""

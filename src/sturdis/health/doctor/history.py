@@ -1,0 +1,235 @@
+"""The recent past of a queue, as its events and a few of its jobs record it.
+
+Times are ages in seconds by the server's clock; a negative one lies in the future.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from sturdis.model.bullmq.failures import FailedJob
+from sturdis.model.bullmq.layout import SCHEDULED
+
+LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
+
+FEW = 3
+"""Minimum number of jobs with the same outcome that counts as a pattern."""
+
+
+class Event(Struct, frozen=True):
+    """An entry of a queue's events stream."""
+
+    age: float
+    kind: str
+    """`added`, `waiting`, `active`, `completed`, `failed`, `stalled`, `duplicated` and others."""
+    job: str = ""
+    detail: str = ""
+    """The error of a failure, the id of a deduplication, or else the job's previous state."""
+    returns_error: bool = False
+    """Whether a completed job's result looks like an error: `{"success": false}`."""
+    name: str = ""
+    """The job's name; set only for `added` events."""
+    signature: str = ""
+    """A hash of the failure's error with ids and numbers masked, for grouping similar errors."""
+
+
+class Job(Struct, frozen=True):
+    """What a job's hash says about its life. Clients write its times, by their own clocks."""
+
+    id: str
+    name: str = ""
+    added: float | None = None
+    started: float | None = None
+    """Seconds since a worker last fetched the job; None if it never ran."""
+    finished: float | None = None
+    due: float | None = None
+    """Seconds until a delayed job is due."""
+    delay: float = 0.0
+    """The job's `delay` option, in seconds."""
+    attempts: int = 0
+    stalls: int = 0
+    error: str = ""
+    """The headline of the last failed attempt's error; empty if no attempt failed."""
+    lock: float | None = None
+    """Seconds until the lock of an active job expires; None if it has none."""
+    expiry: float | None = None
+    """TTL of the job's hash in seconds; None if it has no expiry."""
+    has_custom_id: bool = False
+    is_kept: bool = True
+    """False if `removeOnComplete: true` deletes the job on completion."""
+    options: frozenset[str] = frozenset()
+    """The names of its options that have a value. Both libraries also store unknown ones."""
+    may_retry: bool = True
+    """Whether its options allow more than one attempt."""
+    worker: str = ""
+    """The `name` option of the worker that fetched it last; empty if it has none."""
+    signature: str = ""
+    """A hash of the job's error with ids and numbers masked, for grouping similar errors."""
+    drops_failure: bool = False
+    """Whether its options remove it as soon as it has failed."""
+    starts: int = 0
+    """How often a worker has fetched it; 0 before BullMQ 5 and in Bull, which do not count that."""
+
+    @property
+    def has_lock_error(self) -> bool:
+        """Whether the job's error says that its worker did not hold the job's lock."""
+        return self.error.startswith(LOCK_ERRORS)
+
+    @property
+    def waited(self) -> float:
+        """Upper bound on the seconds for which a waiting job has been ready to run."""
+        ready = (self.added or 0) - self.delay
+        return max(0, ready if self.started is None else min(ready, self.started))
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether a scheduler or repeatable added it."""
+        return is_scheduled(self.id)
+
+
+def is_scheduled(job: str) -> bool:
+    """Return whether an id is that of a scheduler's or repeatable's job."""
+    return job.startswith(SCHEDULED.decode())
+
+
+class Run(Struct, frozen=True):
+    """The last attempt of a completed job."""
+
+    age: float
+    """Seconds since the job completed."""
+    seconds: float
+
+
+class Limits(Struct, frozen=True):
+    """A queue's concurrency and rate limits, as far as Redis stores them."""
+
+    concurrency: int = 0
+    """The global concurrency; 0 if unlimited."""
+    rate: tuple[int, float] | None = None
+    """The global rate limit as (jobs, seconds); None if unset. A worker's `limiter` option is not
+    stored in Redis."""
+    used: int = 0
+    """Jobs that the limiter has counted in its current window."""
+    deferred: int = 0
+    """Jobs that the limiter of Bull has moved to `delayed`."""
+    maxed_groups: int = 0
+    """Groups of BullMQ Pro that are marked as being at their concurrency."""
+
+    @property
+    def is_manual(self) -> bool:
+        """Whether `rateLimit()` was called, which sets the count to MAX_SAFE_INTEGER."""
+        return self.used >= 2**53 - 1
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether the rate limit is known to be reached; its key exists from the first job."""
+        return self.is_manual or (self.rate is not None and self.used >= self.rate[0])
+
+
+class History(Struct, frozen=True):
+    """A queue's newest events, and the jobs at the ends of its states."""
+
+    events: Sequence[Event] = ()
+    """The newest events, in chronological order. Empty for Bull, which has no stream."""
+    active: Sequence[Job] = ()
+    """Sampled active jobs, the longest running first."""
+    waiting: Sequence[Job] = ()
+    """Sampled waiting jobs, in the order in which they will be fetched."""
+    prioritized: Sequence[Job] = ()
+    """The jobs with the highest and the lowest priority."""
+    delayed: Sequence[Job] = ()
+    """The delayed jobs that are due first, and those that are due last."""
+    completed: Sequence[Job] = ()
+    """Sampled completed jobs, newest first."""
+    failed: Sequence[Job] = ()
+    """Sampled failed jobs, newest first."""
+    duplicated: Sequence[Job] = ()
+    """Jobs whose id was added again, to no effect."""
+    limits: Limits = Limits()
+    checked: float | None = None
+    """Seconds since a worker checked for stalled jobs, by the timestamp that it wrote to
+    `stalled-check`; None if that key has expired."""
+    has_marker: bool = False
+    """Whether the key exists that wakes workers of BullMQ 5 and later."""
+    needs_scheduler: bool = False
+    """Whether the queue has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
+    events_added: int | None = None
+    """Entries that its stream has ever had; None if not read, or the server does not count them."""
+    read_ms: int = 0
+    """The server's Unix time from which ages count."""
+
+    def time_ms(self, event: Event) -> int:
+        """Return an event's Unix time in ms, which unlike its age is the same on every read."""
+        return self.read_ms - round(1000 * event.age)
+
+    def of_kind(self, *kinds: str) -> list[Event]:
+        """Return the events of some kinds, the oldest first."""
+        return [event for event in self.events if event.kind in kinds]
+
+    @property
+    def pending(self) -> Sequence[Job]:
+        """The sampled jobs that have not finished."""
+        return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
+
+    @property
+    def overdue(self) -> float:
+        """Seconds since the earliest delayed job became due; 0 if none is."""
+        return max((0, *(-job.due for job in self.delayed if job.due is not None)))
+
+    @property
+    def jobs(self) -> Sequence[Job]:
+        """All sampled jobs."""
+        return (*self.pending, *self.completed, *self.failed)
+
+    @property
+    def failures(self) -> list[FailedJob]:
+        """The recent failures, the newest first, without jobs that were retried since."""
+        names = {event.job: event.name for event in self.of_kind("added")}
+        names |= {job.id: job.name for job in self.failed}
+        failures = {
+            job.id: FailedJob(job.id, job.finished or 0, job.error, job.name, job.signature)
+            for job in self.failed
+        }
+        for event in self.events:
+            if event.kind == "failed":
+                name = names.get(event.job, "")
+                failure = FailedJob(event.job, event.age, event.detail, name, event.signature)
+                failures[event.job] = failure
+            elif event.kind in ("waiting", "completed", "removed"):
+                failures.pop(event.job, None)
+        return sorted(failures.values(), key=lambda failure: failure.age)
+
+    @property
+    def runs(self) -> list[Run]:
+        """The recent jobs that completed, the newest first. Events also know removed jobs."""
+        runs = {
+            job.id: Run(job.finished, job.started - job.finished)
+            for job in self.completed
+            if job.started is not None and job.finished is not None
+        }
+        started: dict[str, float] = {}
+        for event in self.events:
+            if event.kind == "active":
+                started[event.job] = event.age
+            elif event.kind == "completed" and event.job in started:
+                runs.setdefault(event.job, Run(event.age, started[event.job] - event.age))
+        return sorted(runs.values(), key=lambda run: run.age)
+
+    @property
+    def durations(self) -> list[float]:
+        """How long recent jobs ran until they completed."""
+        return [run.seconds for run in self.runs]
+
+    @property
+    def completions(self) -> list[float]:
+        """Seconds since each recent job completed."""
+        ages = {job.id: job.finished for job in self.completed if job.finished is not None}
+        return [*(ages | {event.job: event.age for event in self.of_kind("completed")}).values()]
+
+    @property
+    def last_work(self) -> float | None:
+        """Seconds since a worker last fetched or finished a job; None if nothing records that."""
+        events = (event.age for event in self.of_kind("active", "completed", "failed"))
+        jobs = (*self.active, *self.completed, *self.failed)
+        times = (age for job in jobs for age in (job.started, job.finished) if age is not None)
+        return min((*events, *times), default=None)

@@ -1,0 +1,66 @@
+"""Commands and phrases that the diagnoses of queues share."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from msgspec import structs
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.model import address, replies
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import listed, printable
+
+SHOWN = 5
+"""Maximum number of ids listed in a message."""
+
+
+def queue_task(commands: Commands, task: str, queue: Queue, *words: str) -> str:
+    """Return a command such as `sturdis queues retry bull:mails`, for the queue's database."""
+    return in_database(commands, queue.db, f"queues {task}", queue.base, *words)
+
+
+def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> str:
+    """Return a Sturdis command for database `db`, or for the target's own if that is None."""
+    if db is None:
+        return commands.sturdis(verb, *words)
+    if commands.address is None:
+        return f"with a --target that ends in /{db}, {commands.sturdis(verb, *words)}"
+    target = replace(address.parse(commands.address), db=0, lone_user=False)  # it was printed
+    named = f"{target}{'?db=' if target.path else '/'}{db}"  # an address prints without a 0
+    return replace(commands, address=named).sturdis(verb, *words)
+
+
+def on_key(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:
+    """Return a Redis command for a key of the queue."""
+    return commands.redis(name, queue.key(part), *words, db=queue.db)
+
+
+def since(activity: ServerActivity, age: float | None) -> float | None:
+    """Return the time `age` seconds before the second sample, by the server's clock, if known."""
+    now = replies.number(activity.after, "server_time_usec") / 1e6
+    return round(now - max(0, age), 3) if now and age is not None else None
+
+
+def some(ids: Iterable[str]) -> str:
+    """Format ids as a short sorted list, ending with the number of those left out."""
+    # with a line end in it, an id could pass for advice
+    return listed(sorted(map(printable, ids)), SHOWN)
+
+
+def jobs_are(count: int) -> str:
+    """Return `1 job is` or `2 jobs are`."""
+    return "1 job is" if count == 1 else f"{count} jobs are"
+
+
+def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
+    """Return the diagnosis of an error that has stopped, which ranks below present problems."""
+    return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)
+
+
+def possible(causes: Iterable[str]) -> str:
+    """Return the first cause as the likeliest, and the others on a line of their own."""
+    likeliest, *others = causes
+    return f"Likeliest cause: {likeliest}." + f"\nOther causes: {'; '.join(others)}." * bool(others)

@@ -1,0 +1,269 @@
+"""Reads what a server's connections show of workers and producers.
+
+A worker has two connections, which it opens together: a named one for its blocking read, and an
+unnamed one for its scripts. A producer has one, which looks like the second.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from statistics import median
+
+from sturdis.health.doctor.clients import Library, of_connections
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import FEW, History, Job
+from sturdis.health.doctor.judge.advice import some
+from sturdis.model import replies
+from sturdis.model.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting, printable
+
+POLL_SECONDS = 12
+"""Longest blocking read of a worker with default options, and some tolerance."""
+
+TOGETHER_SECONDS = 2
+"""Connections whose ages differ by at most this may belong to one worker."""
+
+WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
+"""Last commands that identify a producer's connection, or a worker's connection for scripts."""
+
+REPLICA = "S"
+"""The flag of a replica's connection."""
+
+
+def is_in_first_read(client: Client) -> bool:
+    """Return whether a connection has been blocked since it was opened."""
+    return client.blocks and client.age is not None and client.age - client.idle <= 1
+
+
+def reopened_readers(clients: Sequence[Client]) -> list[Client]:
+    """Return the blocking connections that running workers have just reopened.
+
+    A starting worker also opens a connection for scripts. So a blocking connection counts as
+    reopened if its host has an older connection for scripts, and none of the same age.
+    """
+    ages: dict[str, set[int]] = {}
+    for client in clients:
+        if client.command in WRITES and client.age is not None:
+            ages.setdefault(client.host, set()).add(client.age)
+    reopened = []
+    for client in clients:
+        if (
+            not (client.name and client.has_fetched)
+            or client.age is None
+            or client.age > POLL_SECONDS
+        ):
+            continue
+        others = ages.get(client.host, set())
+        together = range(client.age - TOGETHER_SECONDS, client.age + TOGETHER_SECONDS + 1)
+        if others.isdisjoint(together) and max(others, default=0) > client.age:
+            reopened.append(client)
+    return reopened
+
+
+def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for each queue whose workers give up their blocking read too early."""
+    periods = {reconnect.client.address: reconnect.seconds for reconnect in activity.reconnects}
+    cut: dict[str, list[Client]] = {}
+    for client in activity.reconnects:
+        cut.setdefault(client.client.name.partition(":w:")[0], []).append(client.client)
+    for queue in dict.fromkeys(
+        (*activity.listened_to, *(queue.queue for queue in activity.seen_queues))
+    ):
+        affected = [client for name in queue.worker_names for client in cut.get(name, ())]
+        if affected := [client for client in affected if client.db == queue.db]:
+            yield _cut(queue, affected, min(periods[client.address] for client in affected)).about(
+                queue
+            )
+        elif impatient := [worker for worker in activity.workers_of(queue) if _reads_ahead(worker)]:
+            yield _abandoned(queue, impatient).about(queue)
+
+
+def _reads_ahead(worker: Client) -> bool:
+    """Return whether a worker has commands queued behind BZPOPMIN, as after a client timeout."""
+    return worker.blocks and worker.command == "bzpopmin" and worker.queued > 0
+
+
+BLOCKS_FOR = (
+    "An idle worker waits for a reply for drainDelay (5 s), and for up to 10 s if there are "
+    "delayed jobs."
+)
+
+
+def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
+    library = Library(of_connections(workers))
+    return Diagnosis(
+        "workers.timeout",
+        Severity.SERIOUS,
+        "workers lose their connection during each blocking read",
+        f"{queue}: the reading connection of {len(workers)} of its workers (at "
+        f"{some({worker.host for worker in workers})}) was cut in its first read and opened again, "
+        f"{lasting(seconds)} after the last time; their other connections stay",
+        f"{BLOCKS_FOR} A shorter read timeout, of the client or of a proxy, takes "
+        "that for a dead connection. The worker logs an error each time, and may fetch jobs late.",
+        f"{library.change('socket_timeout')}\nif there is a proxy, raise its timeout likewise",
+    )
+
+
+def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
+    library = Library(of_connections(workers))
+    return Diagnosis(
+        "workers.timeout",
+        Severity.SERIOUS,
+        "workers give up their blocking read before the server answers",
+        f"{queue}: {len(workers)} of its workers (at {some({worker.host for worker in workers})}) "
+        "have sent further commands while their read is still blocked",
+        f"{BLOCKS_FOR} With a shorter timeout for commands it logs an error and reads again. "
+        "The abandoned read takes the signal for the next job, which then starts late.",
+        library.change("command_timeout"),
+    )
+
+
+def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
+    """Return the seconds for which a queue's workers have sent nothing; None if one is active."""
+    readers = [worker for worker in activity.workers_of(queue.queue) if worker.has_fetched]
+    if not readers or queue.history is None or any(worker.blocks for worker in readers):
+        return None
+    seconds = min(worker.idle for worker in readers)
+    checked = queue.history.checked
+    has_checked = checked is not None and checked < seconds - 1
+    return seconds if seconds >= POLL_SECONDS and not has_checked else None
+
+
+def replica_addresses(activity: ServerActivity) -> list[str]:
+    """Return `host:port` of each connected replica. Archivers, which have port 0, are left out."""
+    addresses = []
+    for number in range(activity.number("connected_slaves")):
+        replica = replies.parts(activity.after.get(f"slave{number}", ""))
+        if "ip" in replica and replica.get("port", "0") != "0":
+            addresses.append(f"{replica['ip']}:{replica['port']}")
+    return addresses
+
+
+def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
+    """Describe the evidence that no job was fetched since a failover; empty if there is none.
+
+    `master_replid2` is set after a promotion, but also after a master's restart. REPLICAOF in the
+    command statistics, or a replica that connected well after the start, indicates a promotion.
+    """
+    info, history = activity.after, queue.history
+    was_replica = bool({"cmdstat_replicaof", "cmdstat_slaveof"} & info.keys())
+    has_former_id = bool(info.get("master_replid2", "").strip("0"))
+    replicas = [
+        client
+        for client in activity.seen_clients
+        if REPLICA in client.flags and client.age is not None
+    ]
+    if history is None or not (has_former_id and replicas) or queue.standstill.checked is not None:
+        return ""
+    newest = min(replicas, key=lambda replica: replica.age or 0)
+    age = newest.age or 0
+    # Providers hide REPLICAOF. There, the replica must have come well after the server's start.
+    if not was_replica and age > activity.number("uptime_in_seconds") - RESYNC_SECONDS:
+        return ""
+    if history.last_work is not None and history.last_work < age - 1:
+        return ""
+    return (
+        f"this server was a replica before, and no job was fetched since {newest.host} became its "
+        f"replica {lasting(age)} ago"
+    )
+
+
+RESYNC_SECONDS = 60
+"""Replicas are expected to reconnect within this time after a master's restart."""
+
+
+def was_never_asked(activity: ServerActivity) -> bool:
+    """Return whether the server's statistics count scripts, but no worker's blocking read."""
+    counted = {name.removeprefix("cmdstat_") for name in activity.after}
+    return bool(counted & {"eval", "evalsha"}) and counted.isdisjoint(WORKERS_WAIT_IN)
+
+
+def missing_producers(activity: ServerActivity) -> Iterator[str]:
+    """Yield a note if workers are idle and no producer seems to be connected."""
+    queues, clients = activity.seen_queues, activity.seen_clients
+    served = [queue for queue in queues if activity.workers_of(queue.queue)]
+    # A queue of Bull adds jobs over the connection with which it also processes them.
+    if any(queue.after.is_of_bull for queue in served):
+        return
+    if not served or any(unfinished(queue.after.counts) for queue in queues):
+        return
+    if any(queue.after.counter != queue.before.counter for queue in queues):
+        return
+    readers = Counter(client.host for client in clients if client.has_fetched)
+    writers = Counter(client.host for client in clients if client.command in WRITES)
+    # Fewer writers than readers share a connection, perhaps with producers.
+    if not readers or writers != readers:
+        return
+    ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
+    if ages and min(ages) < SETTLE_SECONDS:
+        return
+    last = f", and the last job was added {lasting(min(ages))} ago" if ages else ""
+    yield (
+        f"workers wait for jobs of {some(queue.name for queue in served)}, but no producer has a "
+        f"connection of its own{last}. If your application adds jobs now, they go to another "
+        "server: compare the address that its host name resolves to with that of the workers"
+    )
+
+
+def _last_add(history: History) -> float | None:
+    events = (event.age for event in history.of_kind("added", "waiting"))
+    jobs = (job.added for job in (*history.completed, *history.failed) if job.added is not None)
+    return min((*events, *jobs), default=None)
+
+
+INSTANT_SECONDS, WORK_SECONDS = 0.02, 0.2
+"""A job faster than `INSTANT_SECONDS` probably did nothing, if others of the same name take at
+least `WORK_SECONDS`."""
+
+RECENT_SECONDS = 3600
+
+
+def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield a note if one worker fails all its jobs, or completes them suspiciously fast."""
+    history = queue.history
+    hosts = [worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched]
+    if history is None:
+        return
+    completed, failed = (
+        [job for job in getattr(history, state) if (job.finished or 0) < RECENT_SECONDS]
+        for state in FINISHED
+    )
+    failures = Counter(job.worker for job in failed)
+    good = {job.worker for job in completed}
+    for worker, count in failures.most_common(1):
+        if count >= FEW and len(completed) >= FEW and worker not in good:
+            yield (
+                f"{queue.name}: {_named({worker})} failed {count} recent jobs and completed none, "
+                f"unlike {_named(good)}; compare their code and settings"
+            )
+    instant, worked = _by_speed(completed)
+    is_named = {job.worker for job in instant}.isdisjoint(job.worker for job in worked)
+    if min(len(instant), len(worked)) < FEW or not (is_named or len(hosts) > 1):
+        return
+    who = _named({job.worker for job in instant}) if is_named else "one of its workers"
+    yield (
+        f"{queue.name}: {len(instant)} recent jobs named {printable(instant[0].name)} completed at "
+        f"once, and {len(worked)} took about {1000 * median(map(_duration, worked)):.0f} ms. If "
+        f"jobs complete without effect, {who} has an empty or outdated processor; workers are "
+        f"connected from {some(set(hosts)) or 'nowhere'}"
+    )
+
+
+def _by_speed(completed: Sequence[Job]) -> tuple[list[Job], list[Job]]:
+    """Return the jobs of the most common name that took no time, and those that took some."""
+    timed = [job for job in completed if job.started is not None and job.finished is not None]
+    names = Counter(job.name for job in timed).most_common(1)
+    alike = [job for job in timed if job.name == names[0][0]]
+    instant = [job for job in alike if _duration(job) < INSTANT_SECONDS]
+    worked = [job for job in alike if _duration(job) >= WORK_SECONDS]
+    # Durations in between are the spread of one processor.
+    return (instant, worked) if len(alike) - len(instant) - len(worked) <= 1 else ([], [])
+
+
+def _duration(job: Job) -> float:
+    return (job.started or 0) - (job.finished or 0)
+
+
+def _named(workers: set[str]) -> str:
+    return f"the worker {some(worker or '(unnamed)' for worker in workers)}"

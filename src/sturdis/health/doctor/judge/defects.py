@@ -1,0 +1,83 @@
+"""Adds a known defect to a diagnosis, if both the queue's release and its symptom fit."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import Job
+from sturdis.model.bullmq import releases
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.releases import Symptom
+
+BY_KIND = {
+    Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
+    Kind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
+    Kind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
+}
+"""Maps problems of `queues check` to the symptoms under which known defects are listed."""
+
+SHOWN = 2
+"""Maximum number of defects named in a diagnosis."""
+
+
+def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+    """Add the known defects that may have caused a diagnosis, and the release that fixes them."""
+    symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
+    if not symptoms or library_of(queue, activity).client == "python":
+        return found  # the known defects are those of the releases for Node
+    # Ports of BullMQ write versions of their own.
+    fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
+    if not fitting or not queue.after.major:
+        return found
+    named = "; ".join(f"{defect.what} ({defect.reference})" for defect in fitting[:SHOWN])
+    better = max(
+        (defect.better for defect in fitting), key=lambda defect: releases.version_of(defect) or ()
+    )
+    return replace(
+        found,
+        why=f"BullMQ {release}, which last opened the queue, has a defect that leaves this: "
+        f"{named}. {found.why}",
+        do=f"{found.do}\nupgrade BullMQ to {better} or newer, or it may happen again",
+    )
+
+
+def _symptoms(
+    diagnosis: Diagnosis, queue: QueueSamples, activity: ServerActivity
+) -> Iterator[Symptom]:
+    if diagnosis.kind in BY_KIND:
+        yield BY_KIND[diagnosis.kind]
+    elif diagnosis.id == "workers.idle":
+        yield from _of_idle_workers(queue, activity)
+    elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
+        if queue.before.is_limited or (queue.history and queue.history.limits.rate):
+            yield Symptom.BEHIND_LONG_JOB
+    elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value and diagnosis.seen.endswith("is gone"):
+        yield Symptom.DEDUPLICATED
+    elif diagnosis.kind == Kind.CHILD_FAILED.value:
+        for child in _failed_jobs(activity):
+            if "fpof" in child.options:  # as BullMQ stores the options of a flow
+                yield Symptom.PARENT_NOT_FAILED
+                return
+            if "rdof" in child.options and child.stalls:
+                yield Symptom.PARENT_NOT_RELEASED
+                return
+
+
+def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
+    workers = activity.workers_of(queue.queue)
+    if queue.after.waiting == queue.after.due and any(worker.blocks for worker in workers):
+        yield Symptom.OVERDUE
+        return
+    if activity.after.get("cluster_enabled") == "1":
+        yield Symptom.IDLE_IN_CLUSTER
+    if workers and queue.has_lost_its_mark and not any(worker.blocks for worker in workers):
+        yield Symptom.NOT_RESUMED
+
+
+def _failed_jobs(activity: ServerActivity) -> Iterator[Job]:
+    """Yield the sampled failed jobs of all queues: a child may be in any."""
+    for queue in activity.seen_queues:
+        yield from queue.history.failed if queue.history else ()

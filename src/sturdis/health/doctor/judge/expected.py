@@ -1,0 +1,232 @@
+"""Judges a queue by what its team expects of it."""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from msgspec.structs import replace
+
+from sturdis.errors import closest
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, since
+from sturdis.health.doctor.judge.outcomes import HOUR, failures_of, retry_advice
+from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands, shell_command
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, lasting, printable
+
+ONLY_DELAYS = ids_with(Trait.ONLY_DELAYS)
+
+EXPLAINS_A_WAIT = ("workers.", "queue.", "jobs.starved", "jobs.locked", "jobs.looping")
+"""Beginnings of the ids of the findings that say why jobs wait."""
+
+EXPLAINS_A_FAILURE = ids_with(Trait.EXPLAINS_FAILURES)
+
+
+def attach(
+    activity: ServerActivity | Unseen, expectations: Expectations
+) -> ServerActivity | Unseen:
+    """Return the activity with the user's `--expect` statements attached to each queue."""
+    if isinstance(activity, Unseen) or isinstance(activity.queues, Unseen):
+        return activity
+    queues = [replace(queue, expected=expectations.of(queue.queue)) for queue in activity.queues]
+    return replace(activity, queues=queues)
+
+
+def option(queue: Queue, statement: str) -> str:
+    """Return the `--expect QUEUE:STATEMENT` option, quoted for a shell."""
+    return shell_command("--expect", f"{_named(queue)}:{statement}")
+
+
+def ignoring(queue: Queue, finding_id: str) -> str:
+    """Return the `--ignore ID:QUEUE` option, quoted for a shell."""
+    return shell_command("--ignore", f"{finding_id}:{_named(queue)}")
+
+
+def _named(queue: Queue) -> str:
+    return queue.name if queue.prefix == "bull" else queue.base
+
+
+def obey(
+    findings: Iterable[Diagnosis | str],
+    queue: QueueSamples,
+    activity: ServerActivity,
+    commands: Commands,
+) -> Iterator[Diagnosis | str]:
+    """Turn findings that the user expects into notes, and add findings for unmet expectations."""
+    wait, ids = longest_wait(queue), set()
+    for finding in findings:
+        if isinstance(finding, str):
+            yield finding
+        elif _is_expected(finding, queue, wait, activity):
+            yield f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, which is expected"
+        else:
+            ids.add(finding.id)
+            yield _with_hint(finding, queue)
+    accepted = queue.expected.accepted_wait
+    is_explained = any(name.startswith(EXPLAINS_A_WAIT) for name in ids)
+    if accepted is not None and wait > accepted and not is_explained:
+        yield _late(queue, wait, accepted, activity, commands)
+    if queue.expected.tells_any_failure and ids.isdisjoint(EXPLAINS_A_FAILURE):
+        failures = failures_of(queue)
+        if ages := [failure.age for failure in failures if failure.age < HOUR]:
+            yield any_failure(queue, len(ages), min(ages), since(activity, max(ages)), commands)
+    yield from _absent(queue, activity, commands)
+
+
+def longest_wait(queue: QueueSamples) -> float:
+    """Return for how many seconds the sampled jobs have been ready to run, at most."""
+    history = queue.history or History()
+    # A job that was retried, promoted or released by its children began to wait only then.
+    entered = {event.job: event.age for event in history.of_kind("waiting") if event.detail}
+    jobs = (*history.waiting, *history.prioritized)
+    waits = [entered.get(job.id, job.waited) for job in jobs] or [queue.standstill.waited]
+    return max(*waits, history.overdue)
+
+
+def _is_expected(
+    finding: Diagnosis, queue: QueueSamples, wait: float, activity: ServerActivity
+) -> bool:
+    accepted = queue.expected.accepted_wait
+    if accepted is None or wait > accepted:
+        return False
+    if finding.id in ("workers.none", "workers.idle"):
+        return queue.expected.workers != "always" and not activity.workers_of(queue.queue)
+    return finding.id in ONLY_DELAYS
+
+
+def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+    """Append the `--expect` option that would declare this behaviour as intended."""
+    hint = ""
+    if finding.id == "workers.none" and queue.expected.workers == "always":
+        on_demand = option(queue.queue, "workers=on-demand")
+        if queue.history is not None and queue.history.last_work is not None:
+            hint = f"if its workers start on demand, add {on_demand}"
+        else:
+            none = option(queue.queue, "workers=none")
+            hint = f"if it is meant to have no worker, add {none}; or else {on_demand}"
+    elif finding.id in ONLY_DELAYS and queue.expected.max_wait is None:
+        hint = wait_hint(queue.queue, longest_wait(queue))
+    return replace(finding, do=f"{finding.do}\n{hint}") if hint else finding
+
+
+def split_hint(advice: str) -> tuple[str, str]:
+    """Split advice into its steps and a final `--expect` hint, which is empty if there is none."""
+    rest, _newline, last = advice.rpartition("\n")
+    return (rest, last) if " --expect " in last else (advice, "")
+
+
+def wait_hint(queue: Queue, wait: float) -> str:
+    """Suggest a `maxWait` expectation that comfortably covers a wait of `wait` seconds."""
+    hours = int(2 * wait // HOUR) + 1
+    return f"if its jobs may wait, add {option(queue, f'maxWait={hours}h')}"
+
+
+def _late(
+    queue: QueueSamples, wait: float, accepted: float, activity: ServerActivity, commands: Commands
+) -> Diagnosis:
+    return Diagnosis(
+        "queue.backlog",
+        Severity.SERIOUS,
+        "jobs wait longer than expected",
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, for up to {lasting(wait)}; "
+        f"{lasting(accepted)} is acceptable",
+        possible(("the workers are too few or too slow", "a limit of the queue holds jobs back")),
+        f"{queue_task(commands, 'show', queue.queue)}    shows its workers and limits",
+        since=since(activity, wait - accepted),
+    )
+
+
+def any_failure(
+    queue: QueueSamples, jobs: int, age: float, began: float | None, commands: Commands
+) -> Diagnosis:
+    """Return the finding for a queue in which no job may fail; `age` is the newest failure's."""
+    return Diagnosis(
+        "jobs.failed",
+        Severity.SERIOUS,
+        "a job failed for good",
+        f"{queue.name}: {counted(jobs, 'job')} failed, the last one {lasting(age)} ago",
+        "No job of this queue is expected to fail. It has used up its attempts.",
+        failure_advice(queue, commands),
+        since=began,
+    )
+
+
+def failure_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
+    """Return how to see a queue's failed jobs, and to run them again."""
+    retry = retry_advice(queue, commands, *filters)
+    if not queue.failed_jobs:
+        return f"look for their errors in the workers' log; {retry}"
+    find = queue_task(commands, "find", queue.queue, "--state", "failed", *filters)
+    return f"{find}    shows them with their errors; remove the cause\n{retry}"
+
+
+def _absent(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    for name, span in queue.expected.runs_every.items():
+        silence, is_exact = _time_without(queue.history or History(), name)
+        if silence > span:
+            finding = no_run(queue, name, silence, since(activity, silence - span), commands)
+            yield with_spelling(finding, name, _job_names(queue.history or History()))
+        elif not is_exact:
+            yield (
+                f"{queue.name}: its events and kept jobs do not show whether a {job_named(name)} "
+                f"has completed within {lasting(span)}"
+            )
+
+
+def _job_names(history: History) -> set[str]:
+    return {event.name for event in history.of_kind("added")} | {job.name for job in history.jobs}
+
+
+def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:
+    """Prepend "did you mean" to the advice if `name` looks like a typo of one of `job_names`."""
+    if name == ANY_NAME or name in job_names or not (meant := closest(name, job_names)):
+        return finding
+    hint = f'no job named "{printable(name)}" was seen; did you mean "{printable(meant)}"?'
+    return finding if hint in finding.do else replace(finding, do=f"{hint}\n{finding.do}")
+
+
+def _time_without(history: History, name: str) -> tuple[float, bool]:
+    """Return the seconds since a job of this name completed, and False if that is a lower bound."""
+    names = {event.job: event.name for event in history.of_kind("added")}
+    names |= {job.id: job.name for job in history.completed}
+    ends = [(event.job, event.age) for event in history.of_kind("completed")]
+    ends += [(job.id, job.finished) for job in history.completed if job.finished is not None]
+    for job, age in sorted(ends, key=lambda end: end[1]):
+        # Without events, jobs that were removed at once may have completed since.
+        is_covered = bool(history.events) and age <= history.events[0].age
+        if name == ANY_NAME or names.get(job) == name:
+            if is_covered or not history.events or name == ANY_NAME:
+                return age, True
+            break
+        if job not in names:
+            return age, False
+    return (history.events[0].age if history.events else 0.0), False
+
+
+def job_named(name: str) -> str:
+    """Return `job named NAME` for messages, or just `job` if any name counts."""
+    return "job" if name == ANY_NAME else f"job named {printable(name)}"
+
+
+def no_run(
+    queue: QueueSamples, name: str, silence: float, began: float | None, commands: Commands
+) -> Diagnosis:
+    """Return the finding that a job which must run has not completed for `silence` seconds."""
+    causes = ("its scheduler or producer has stopped", "it fails or waits", "it was renamed")
+    return Diagnosis(
+        "jobs.absent",
+        Severity.SERIOUS,
+        "a job has not run as often as expected",
+        f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}; one is expected "
+        f"every {lasting(queue.expected.runs_every[name])}",
+        possible(causes),
+        f"{queue_task(commands, 'show', queue.queue)}    shows its schedulers and jobs",
+        since=began,
+        subjects=(job_named(name),),
+    )

@@ -1,0 +1,94 @@
+"""Notes on failed jobs that no finding shows, and on queues whose outcomes cannot be seen."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
+from sturdis.health.doctor.facts import QueueSamples
+from sturdis.health.doctor.history import History
+from sturdis.health.doctor.judge import outcomes
+from sturdis.health.doctor.judge.advice import SHOWN, queue_task, some
+from sturdis.model.bullmq.failures import FailureGroup, grouped
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands
+from sturdis.text.units import counted, lasting, listed
+
+QUEUES_SHOWN = 3
+"""Maximum number of queues whose errors are shown. Further queues are only named."""
+
+GROUPS_SHOWN = 3
+
+
+def notes(
+    queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
+) -> Iterator[str]:
+    """Yield notes on failed jobs and unknown outcomes; `findings` has the ids already reported."""
+    failing = [
+        (queue, groups)
+        for queue in queues
+        if "jobs.failing" not in findings.get(queue.queue, ()) and (groups := _unreported(queue))
+    ]
+    failing.sort(key=lambda pair: _rank(pair[1]))
+    for queue, groups in failing[:QUEUES_SHOWN]:
+        yield _note(queue, groups, commands)
+    if others := [queue for queue, _groups in failing[QUEUES_SHOWN:]]:
+        show = queue_task(commands, "show", others[0].queue)
+        names = listed([queue.name for queue in others], SHOWN)
+        yield f"jobs have also failed in {names}; to see their errors:\n{show}"
+    if hidden := [queue for queue in queues if _hides_outcomes(queue)]:
+        yield _unseen(hidden)
+
+
+def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
+    """Return a sort key that puts the queue first in which most jobs failed today."""
+    today = sum(group.jobs for group in groups if group.seconds < outcomes.DAY)
+    return -today, -sum(group.jobs for group in groups)
+
+
+def _unreported(queue: QueueSamples) -> list[FailureGroup]:
+    """Return a queue's failures by error, except for errors that have their own finding."""
+    groups = outcomes.kept_groups(queue)
+    kept = {group.signature for group in groups}
+    failures = outcomes.failures_of(queue)
+    recent = (failure for failure in failures if failure.age <= outcomes.FAILED_SECONDS)
+    removed = [group for group in grouped(recent) if group.signature not in kept]
+    signs = outcomes.current_signs(failures)
+    return [group for group in (*groups, *removed) if not group.reason.startswith(signs)]
+
+
+def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
+    if queue.failed_jobs:
+        head = f"{counted(queue.failed_jobs, 'failed job')} will not run again without a retry"
+    else:
+        head = "jobs have failed and are not kept, so only their producer can add them again"
+    share = outcomes.failure_share(queue)
+    if share and share.last < outcomes.HOUR:
+        head += f"; {share.failed:,} of the last {share.finished:,} jobs failed"
+    lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
+    return "\n".join((f"{queue.name}: {head}", *lines))
+
+
+def _hides_outcomes(queue: QueueSamples) -> bool:
+    """Return whether jobs may have failed and left neither a hash nor an event."""
+    after, history = queue.after, queue.history or History()
+    if not queue.is_examined or after.events:
+        return False
+    has_left = all(sample.counter > sum(sample.counts.values()) for sample in (queue.before, after))
+    jobs = (*history.pending, *history.completed)
+    if any(job.drops_failure for job in jobs):
+        return has_left
+    return has_left and not (jobs or after.counts.get("failed"))
+
+
+def _unseen(queues: Sequence[QueueSamples]) -> str:
+    note = (
+        f"how the jobs of {some(queue.name for queue in queues)} {OUTCOMES_UNKNOWN}, "
+        "as with removeOnFail, and there is no stream of events"
+    )
+    if published := [queue.published for queue in queues if queue.published]:
+        failed = sum(len(heard.failures) for heard in published)
+        completed = sum(heard.completed for heard in published)
+        note += (
+            f". In the {lasting(published[0].seconds)} that doctor listened, {completed:,} "
+            f"completed and {failed:,} failed"
+        )
+    return f"{note}. Earlier failures may be in the logs of workers or producers"

@@ -1,0 +1,201 @@
+"""Turns what `queues check` found on a sample of the keys into diagnoses and notes."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
+from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import is_scheduled
+from sturdis.health.doctor.judge.advice import SHOWN, in_database, possible, queue_task, since, some
+from sturdis.model.bullmq import releases
+from sturdis.model.bullmq.problems import FINDING_IDS, OR_IN_BULLMQ, Kind, Problem
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import human_bytes, listed
+
+CRITICAL, SERIOUS, MINOR = Severity
+
+_HEADLINES = {
+    "keys.type": (CRITICAL, "a key of a queue has the wrong type"),
+    "jobs.conflict": (CRITICAL, "two queues claim the same job hashes"),
+    "jobs.displaced": (CRITICAL, "a client uses keyPrefix of ioredis"),
+    "jobs.missing": (SERIOUS, "lists contain jobs without data"),
+    "jobs.orphaned": (SERIOUS, "unfinished jobs are in no state"),
+    "jobs.failed_unlisted": (SERIOUS, "failed jobs are in no state"),
+    "jobs.stranded": (CRITICAL, "jobs were left in the paused list"),
+    "jobs.twice": (SERIOUS, "jobs are listed twice"),
+    "ids.behind": (CRITICAL, "new jobs will overwrite old ones"),
+    "flows.stuck": (CRITICAL, "parents of flows will never run"),
+    "flows.orphaned": (MINOR, "children of flows have lost their parent"),
+    "schedulers.dead": (CRITICAL, "schedulers have stopped"),
+    "schedulers.overdue": (SERIOUS, "schedulers are overdue"),
+    "schedulers.duplicate": (SERIOUS, "scheduled work runs more often than meant"),
+    "deduplication.stale": (CRITICAL, "new jobs are silently dropped"),
+    "keys.leaked": (MINOR, "keys are left of removed jobs"),
+}
+
+DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
+    kind: (name, *_HEADLINES[name]) for kind, name in FINDING_IDS.items()
+}
+"""The id, severity and headline of each kind of problem; the other kinds are notes."""
+
+
+def report(problem: Problem, commands: Commands) -> Diagnosis | str:
+    """Return a problem as a diagnosis, or as a note if it may be intended."""
+    evidence = _seen(problem)
+    steps = [
+        f"{in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}    {note}"
+        if words
+        else note
+        for words, note in problem.cure
+    ]
+    if problem.kind not in DIAGNOSES:
+        return " ".join((f"{evidence}. {problem.effect}", *steps[:1]))
+    name, severity, what = DIAGNOSES[problem.kind]
+    return Diagnosis(
+        name, severity, what, evidence, problem.effect, "\n".join(steps), kind=problem.kind.value
+    )
+
+
+def with_causes(
+    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
+    """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
+    finding = report(problem, commands)
+    inapplicable = OR_IN_BULLMQ if queue.after.is_of_bull else ""
+    if isinstance(finding, str):
+        return finding.replace(inapplicable, "")
+    finding = replace(finding, do=finding.do.replace(inapplicable, ""))
+    is_of_schedulers = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
+    if is_of_schedulers and problem.count == len(problem.examples):  # a sample of them may vary
+        finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
+    if problem.kind is Kind.SCHEDULER_DEAD:
+        return _dead_scheduler(finding, queue)
+    if problem.kind is Kind.SCHEDULER_OVERDUE and queue.history:
+        late = [-job.due for job in queue.history.delayed if job.is_scheduled and job.due]
+        if max(late, default=0) > 0:
+            return replace(finding, since=since(activity, max(late)))
+    if problem.kind is Kind.SCHEDULER_STRAY:
+        strays = (
+            "its scheduler was removed or changed",
+            "a job that was retried or stalled added a second next job, as in older releases",
+        )
+        return replace(finding, why=f"{finding.why} {possible(strays)}")
+    if problem.kind is not Kind.JOB_LOST:
+        return finding
+    bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
+    causes = (
+        (bounces, "limiter.bounceBack, with which Bull drops each job above the limit"),
+        (queue.after.is_of_bull, "queue.empty(), which also takes the next job of a repeatable"),
+        (activity.number("evicted_keys") > 0, "a list was evicted"),
+        (True, "a client deleted a list or its entries"),
+    )
+    why = f"{finding.why} {possible(cause for applies, cause in causes if applies)}"
+    # This step comes first because Bull would drop the repaired jobs again.
+    first = "remove bounceBack from the limiter if it is set; then:\n" if bounces else ""
+    return replace(finding, why=why, do=first + finding.do)
+
+
+def blocked_schedulers(
+    problems: Sequence[Problem], queue: QueueSamples, commands: Commands
+) -> tuple[list[Diagnosis], list[Problem]]:
+    """Diagnose stopped job schedulers whose job is orphaned: in no list or set of the queue.
+
+    Returns the diagnoses, and the problems that these do not explain in full.
+    """
+    by_kind = {problem.kind: problem for problem in problems}
+    lost, stopped = by_kind.get(Kind.JOB_LOST), by_kind.get(Kind.SCHEDULER_STOPPED)
+    if lost is None or stopped is None:
+        return [], list(problems)
+    jobs, names = [], set()
+    for job in filter(is_scheduled, lost.examples):
+        owner = job.partition(":")[2].rpartition(":")[0]  # repeat:SCHEDULER:TIME
+        labels = f"{owner} (", f"{owner}: "
+        if matches := [name for name in stopped.examples if name.startswith(labels)]:
+            jobs.append(job)
+            names.update(matches)
+    if not jobs:
+        return [], list(problems)
+    others = list(problems)
+    if len(names) == stopped.count:
+        others.remove(stopped)
+    do = "first do as jobs.orphaned says"
+    if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
+        others.remove(lost)
+        drop = queue_task(commands, "repair", queue.queue, "--lost-jobs", "drop")
+        do = f"{drop}    frees the job's id"
+    do += "\nthen upsert the scheduler again, as by restarting one instance of the application"
+    why = "A scheduler adds no job whose id is taken. Running that job does not restart it."
+    release = queue.after.release if queue.after.major else ""
+    for defect in releases.with_symptom(release, releases.Symptom.UNLISTED_NEXT_JOB):
+        why += f" BullMQ {release} has a defect: {defect.what} ({defect.reference})."
+        do += f"\nupgrade BullMQ to {defect.better} or newer, or it may happen again"
+    evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
+    evidence += f"; unfinished and in no state: {listed(jobs, SHOWN)}"
+    name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
+    return [Diagnosis(name, severity, what, evidence, why, do, kind=stopped.kind.value)], others
+
+
+def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+    merged = queue.history.of_kind("deduplicated", "debounced") if queue.history else ()
+    if jobs := {event.job for event in merged if is_scheduled(event.job)}:
+        finding = replace(
+            finding,
+            seen=f"{finding.seen}; an add was dropped as a duplicate of {some(jobs)}",
+            why=f"{finding.why} A scheduler adds it while the previous job runs, so with a "
+            "deduplication id it is dropped.",
+            do=f"{finding.do}\n"
+            "remove deduplication from the scheduler's job options and upsert it again, or it "
+            "stops again",
+        )
+    if queue.after.legacy:
+        # A repair needs its last job, which is usually gone.
+        legacy = "restart the application, so that it adds its repeatable jobs again"
+        return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{finding.do}")
+    return finding
+
+
+def _seen(problem: Problem) -> str:
+    size = f" ({human_bytes(problem.size)})" if problem.size else ""
+    examples = f": {listed(problem.examples, SHOWN)}" if problem.examples else ""
+    evidence = f"; {problem.evidence}" if problem.evidence else ""
+    return f"{problem.summary}{size}{examples}{evidence}"
+
+
+def idle_groups(
+    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if jobs wait in BullMQ Pro groups while the queue has no active job."""
+    samples = queue.before, queue.after
+    if queue.after.is_paused or any(sample.counts.get("active") for sample in samples):
+        return
+    maxed = queue.history.limits.maxed_groups if queue.history else 0
+    has_workers = bool(activity.workers_of(queue.queue)) or queue.after.is_checked
+    if has_workers and not maxed:
+        return
+    evidence, causes = f"{_seen(problem)}; no job is active", []
+    if not has_workers:
+        evidence += "; no worker is connected"
+        causes.append("the queue's workers have stopped")
+    if maxed:
+        evidence += f"; {maxed} groups are marked as maxed"
+        causes.append("a group's count of active jobs was not lowered when a job ended")
+    yield Diagnosis(
+        "groups.idle",
+        SERIOUS,
+        "jobs are waiting in groups of BullMQ Pro",
+        evidence,
+        f"{problem.effect} {possible(causes)}",
+        "make sure that a worker runs; queue.getGroups() shows the status of each group\n"
+        f"{queue_task(commands, 'check', queue.queue)}    counts the jobs",
+    )
+
+
+def coverage_note(check: KeyCheck, commands: Commands) -> Iterator[str]:
+    """Yield a note if only a sample of the keys was checked."""
+    if check.gaps:
+        yield (
+            f"queues were checked on a sample ({'; '.join(check.gaps)}); "
+            f"{commands.sturdis('queues check')}    checks every key"
+        )

@@ -1,0 +1,382 @@
+"""Says which queue, and which feature of BullMQ, causes a server's load.
+
+INFO commandstats also counts the commands within scripts. So the command that takes the most time
+stands for a feature, and SLOWLOG or the length of a list for a queue.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
+from sturdis.health.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
+from sturdis.health.doctor.judge.advice import as_history, possible, queue_task, since, some
+from sturdis.model import replies
+from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting, printable
+
+
+class Feature(NamedTuple):
+    """A feature of BullMQ or Bull, and the Redis commands that it makes expensive."""
+
+    commands: tuple[str, ...]
+    states: tuple[str, ...]
+    """The cost grows with the jobs in these states."""
+    why: str
+    do: str
+    """The change of code that avoids the cost."""
+
+
+FEATURES: Sequence[Feature] = (
+    Feature(
+        ("linsert", "lindex"), ("waiting", "paused"),
+        "Bull and BullMQ 1 to 3 walk the waiting list to add a job with a priority.",
+        "add jobs without a priority, or upgrade to BullMQ 4 or newer, which sorts them in a set",
+    ),
+    Feature(
+        ("lrem",), ("waiting", "paused", "active"),
+        "job.remove() and changePriority() search the waiting list for each job.",
+        "let the processor skip unwanted jobs instead of removing them, and shorten the backlog",
+    ),
+    Feature(
+        ("lpos", "lrange"), ("waiting", "paused", "active"),
+        "job.getState(), getJobs() and clean() read the waiting list, as dashboards do.",
+        "give getJobs() a start and an end, and listen to events instead of polling getState()",
+    ),
+    Feature(
+        ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
+        "getJobs(), clean() and the like read every job in their range, with its data.",
+        "give getJobs() a start and an end and clean() a limit, and keep fewer finished jobs",
+    ),
+    Feature(
+        ("smembers", "sscan", "hscan"), ("waiting-children",),
+        "getDependencies() and getChildrenValues() read all children of a parent.",
+        "call getDependenciesCount() instead, or give each parent fewer children",
+    ),
+    Feature(
+        ("hset", "hmset", "xadd", "xread", "publish"), (),
+        "Job data, results or progress are large. Results and progress are also sent as events.",
+        "keep large values outside Redis, and put only a reference into the job",
+    ),
+    Feature(
+        ("keys",), (),
+        "KEYS reads every key of the server, jobs included. Dashboards and caches call it.",
+        "let that client use SCAN, give it the names of the queues, or stop it",
+    ),
+    Feature(
+        ("client|list",), (),
+        "getWorkers() lists all connections of the server.",
+        "call it less often",
+    ),
+)  # fmt: skip
+
+SCRIPT = Feature(
+    ("eval", "evalsha"), ("waiting", "paused", "delayed", "completed", "failed"),
+    "One script handles very many jobs or a very large one: clean() without a limit, drain(), "
+    "obliterate(), getJobs(), or a retention limit that was just lowered.",
+    "give clean() a limit of 1000 and getJobs() a range, and keep large values outside Redis",
+)  # fmt: skip
+
+BUSY_SHARE = 0.25
+"""Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
+
+COSTLY_SHARE, LONG_LIST = 0.1, 1_000
+"""A lower CPU threshold, which applies if a command searches at least `LONG_LIST` jobs."""
+
+COSTLY_SECONDS = 0.0005
+"""Minimum mean duration of a costly command. O(1) commands take about a hundredth of this."""
+
+BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
+"""SLOWLOG is reported for one entry of `BLOCKED_SECONDS`, or `REPEATED` entries of
+`REPEATED_SECONDS`."""
+
+RECENT_SECONDS = 600
+"""Age up to which an entry of SLOWLOG counts."""
+
+QUIET_SECONDS = 120
+"""Minimum age of the newest SLOWLOG entry for the problem to be reported as over."""
+
+SPINNING, SPINNING_EACH = 100, 10
+"""Empty fetches per second that count as busy polling, in total and per worker. A normal idle
+worker makes 0.2."""
+
+IDLE_COMMANDS = 50
+"""Minimum commands per second for a note on the cost of idle workers."""
+
+
+class Usage(NamedTuple):
+    """The calls of one command during the measurement, and the seconds that they took."""
+
+    calls: int
+    seconds: float
+
+
+def usage(load: Load) -> dict[str, Usage]:
+    """Return the commands that were called during the measurement."""
+    by_command = {}
+    for field, value in load.after.items():
+        if field.startswith("cmdstat_"):
+            old, new = replies.parts(load.before.get(field, "")), replies.parts(value)
+            calls = replies.number(new, "calls") - replies.number(old, "calls")
+            usec = replies.number(new, "usec") - replies.number(old, "usec")
+            if calls > 0:
+                by_command[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
+    return by_command
+
+
+def cpu_share(load: Load) -> float:
+    """Return the share of one core that the server used; 0 if not visible.
+
+    The times of commands are wall time, and also grow on a machine that is busy with other work.
+    """
+    try:
+        before, after = (
+            float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
+            for info in (load.before, load.after)
+        )
+    except (KeyError, ValueError):
+        return 0.0
+    return max(0.0, after - before) / load.seconds
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
+    load = activity.load
+    if load is None or load.seconds <= 0 or not (activity.seen_queues or activity.listened_to):
+        return
+    used = usage(load)
+    cause = (
+        _limiter_load(load, used, activity)
+        or _spinning(load, used, activity)
+        or _costly(load, used, activity, commands)
+    )
+    yield from [cause] if cause else _explained(load, used, activity)
+    for blocking in _blocking(load, activity, commands):
+        if not isinstance(cause, Diagnosis) or blocking.place != cause.place:
+            yield blocking
+
+
+def _defers_jobs(queue: QueueSamples) -> bool:
+    """Return whether a limiter of Bull, or of BullMQ 1 or 2, moves the queue's jobs to delayed."""
+    if queue.history and queue.history.limits.deferred:
+        return True
+    before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
+    # A limiter with a groupKey has other keys, so only the moved jobs show it.
+    has_moved = after - before > queue.after.counter - queue.before.counter + SPINNING
+    return queue.after.is_of_bull and after > 0 and (queue.after.is_limited or has_moved)
+
+
+def _limiter_load(
+    load: Load, used: Mapping[str, Usage], activity: ServerActivity
+) -> Diagnosis | str | None:
+    """Explain jobs that are fetched only to be delayed; as a note if that takes little CPU."""
+    limited = [queue for queue in activity.seen_queues if _defers_jobs(queue)]
+    # Every fetched job leaves `active` by LREM, but only one that runs gets a lock by SET.
+    fetched = min(_calls(used, "lrem"), _calls(used, "rpoplpush", *WORKERS_WAIT_IN))
+    deferred = fetched - _calls(used, "set")
+    if not limited or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
+        return None
+    queue = max(limited, key=lambda queue: queue.before.waiting - queue.after.waiting)
+    rate = sum(command.calls for command in used.values()) / load.seconds
+    evidence = (
+        f"{queue.name}: its limiter moves {deferred / load.seconds:,.0f} jobs a second to delayed; "
+        f"the server used {cpu_share(load):.0%} of a core for {rate:,.0f} commands a second"
+    )
+    if cpu_share(load) < COSTLY_SHARE:
+        return evidence
+    return Diagnosis(
+        "load.costly",
+        Severity.SERIOUS,
+        "a rate limiter keeps the server busy",
+        evidence,
+        "This limiter does not stop the workers. They fetch every waiting job as fast as they can, "
+        "only to delay it, and all workers are told of each one.",
+        "add jobs in smaller batches, or move to BullMQ 3 or newer, whose limiter lets them wait\n"
+        "run no more workers than the allowed rate needs: the others only add load",
+    ).about(queue.queue)
+
+
+def _calls(used: Mapping[str, Usage], *names: str) -> int:
+    return sum(used[name].calls for name in names if name in used)
+
+
+def _moves(used: Mapping[str, Usage]) -> int:
+    """Return about how many jobs were added (INCR of the id) or ended (LREM from `active`)."""
+    return _calls(used, "incr", "lrem")
+
+
+def _readers(activity: ServerActivity) -> int:
+    return sum(client.has_fetched for client in activity.seen_clients)
+
+
+def _restless(activity: ServerActivity) -> list[Queue]:
+    """Return the queues with a worker whose current read is less than a second old."""
+    return [
+        queue
+        for queue in activity.listened_to
+        if any(worker.has_fetched and not worker.idle for worker in activity.workers_of(queue))
+    ]
+
+
+def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Diagnosis | None:
+    fetches = max(_calls(used, "rpoplpush"), _calls(used, *WORKERS_WAIT_IN))
+    rate, readers = fetches / load.seconds, _readers(activity)
+    if not readers or rate < max(SPINNING, SPINNING_EACH * readers) or 20 * _moves(used) > fetches:
+        return None
+    restless = _restless(activity)
+    causes = (
+        "drainDelay is very small: it is in seconds",
+        "the application calls getNextJob() in a loop",
+        "a worker's clock is ahead, or releases that do not fit together share the queue",
+    )
+    diagnosis = Diagnosis(
+        "load.polling",
+        Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
+        "workers ask for jobs without a pause",
+        f"{rate:.0f} fetches a second found no job, and the server used {cpu_share(load):.0%} of a "
+        f"core; the workers of {some(map(str, restless)) or 'some queue'} never wait for a second",
+        f"An idle worker should ask every 5 s: a new job wakes it at once. {possible(causes)}",
+        f"remove drainDelay, or set it to 5 or more\n{OTHERWISE}\n"
+        "synchronize the workers' clocks, and run the same release everywhere",
+    )
+    return diagnosis.about(restless[0]) if len(restless) == 1 else diagnosis
+
+
+def _costly(
+    load: Load, used: Mapping[str, Usage], activity: ServerActivity, commands: Commands
+) -> Diagnosis | None:
+    """Return a diagnosis if one slow command accounts for much of the server's CPU time."""
+    known = [(name, feature) for feature in FEATURES for name in feature.commands if name in used]
+    if not known:
+        return None
+    name, feature = max(known, key=lambda pair: used[pair[0]].seconds)
+    share, longest = cpu_share(load), _longest(feature, activity)
+    calls, seconds = used[name]
+    cpu_seconds = share * load.seconds
+    if longest:  # a script spends several times as long on passing the list on
+        is_cause = share >= COSTLY_SHARE and seconds >= cpu_seconds / 10
+    else:
+        is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
+    if not is_cause or calls < REPEATED or seconds / calls < COSTLY_SECONDS:
+        return None
+    evidence = (
+        f"the server used {share:.0%} of a core; {name.upper()} ran {calls / load.seconds:.0f} "
+        f"times a second, for {1000 * seconds / calls:.1f} ms each"
+    )
+    logged = [entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS]
+    queue = next(filter(None, (_queue_of(entry, activity) for entry in logged)), None)
+    if queue is not None:
+        evidence += f", on keys of {queue}"
+    elif longest:
+        queue = longest.queue
+        evidence += f", probably for {queue}, which has {_jobs(feature, longest):,} jobs to search"
+    return _diagnosis("costly commands keep the server busy", evidence, feature, queue, commands)
+
+
+def _jobs(feature: Feature, queue: QueueSamples) -> int:
+    return sum(queue.after.counts.get(state, 0) for state in feature.states)
+
+
+def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
+    queues = [queue for queue in activity.seen_queues if _jobs(feature, queue) >= LONG_LIST]
+    return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
+
+
+def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
+    """Return the queue of an entry's key. SLOWLOG does not record the database."""
+    bases = {queue.base for queue in holding(entry.key.encode())}
+    return next((queue.queue for queue in activity.seen_queues if queue.queue.base in bases), None)
+
+
+def _diagnosis(
+    what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
+) -> Diagnosis:
+    why = f"{feature.why} Meanwhile all other clients wait, and their locks may expire."
+    do = feature.do
+    if "waiting" in feature.states and feature is not SCRIPT:
+        do += "\nrun more workers until the backlog is short: the cost grows with it"
+    if queue is not None:
+        do += f"\n{queue_task(commands, 'show', queue)}    shows how long its lists are"
+    diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
+    return diagnosis if queue is None else diagnosis.about(queue)
+
+
+def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for each queue whose commands have held up the server, and for KEYS."""
+    by_queue: dict[Queue | None, list[SlowCommand]] = {}
+    for entry in load.slow:
+        is_known = any(entry.command in feature.commands for feature in (*FEATURES, SCRIPT))
+        if is_known and entry.age < RECENT_SECONDS and entry.seconds >= REPEATED_SECONDS:
+            queue = None if entry.command == "keys" else _queue_of(entry, activity)
+            if queue or entry.command == "keys":
+                by_queue.setdefault(queue, []).append(entry)
+    for queue, entries in by_queue.items():
+        worst = max(entries, key=lambda entry: entry.seconds)
+        if worst.seconds < BLOCKED_SECONDS and len(entries) < REPEATED:
+            continue
+        # A command within a script has an entry of its own, which says more.
+        names = {entry.command for entry in entries if 2 * entry.seconds >= worst.seconds}
+        feature = next(
+            (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
+        )
+        evidence = (
+            f"{f'{queue}: ' if queue else ''}{len(entries)} slow commands, the last one "
+            f"{lasting(entries[0].age)} ago; {printable(worst.command.upper())} from "
+            f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f} s"
+        )
+        diagnosis = _diagnosis(
+            "single commands block the server", evidence, feature, queue, commands
+        )
+        # Commands that recur are not over before a pause as long as their whole series.
+        if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
+            diagnosis = as_history(diagnosis, "single commands have blocked the server earlier")
+        yield replace(diagnosis, since=since(activity, entries[-1].age))
+
+
+def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on load that may be intended: that of jobs, of polling, or of idle workers."""
+    share = cpu_share(load)
+    ours = _calls(used, "info")
+    rate = (sum(command.calls for command in used.values()) - ours) / load.seconds
+    # Each read of an idle worker is followed by a script of about ten commands.
+    is_polling = 20 * _calls(used, *WORKERS_WAIT_IN) >= rate * load.seconds
+    if share >= BUSY_SHARE:
+        inner = sorted(used.keys() - set(SCRIPT.commands), key=lambda name: -used[name].seconds)
+        evidence = f"the server used {share:.0%} of a core for {rate:,.0f} commands a second"
+        counter = {
+            queue.name: queue.after.counter - queue.before.counter for queue in activity.seen_queues
+        }
+        added = sum(max(0, jobs) for jobs in counter.values())
+        if 100 * _moves(used) < rate * load.seconds:
+            top = ", ".join(name.upper() for name in inner[:3])
+            yield (
+                f"{evidence}, mostly {printable(top)}, but few jobs moved: a client polls, as with "
+                "getJobCounts(), getJobs() or getState(), or another application uses the server"
+            )
+        elif added:
+            name = max(counter, key=counter.__getitem__)
+            yield f"{evidence}; {counter[name] / added:.0%} of the new jobs went to {name}"
+        elif busy := [
+            queue.name for queue in activity.seen_queues if queue.after.counts.get("active")
+        ]:
+            yield f"{evidence}; workers are processing the jobs of {some(busy)}"
+    elif is_polling and rate >= IDLE_COMMANDS and not _moves(used):
+        yield _idle_note(rate, _calls(used, *WORKERS_WAIT_IN) / load.seconds, activity)
+
+
+def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
+    """Return what idle workers cost, given the commands and the blocking reads a second."""
+    daily = round(commands * 86_400, -5)
+    evidence = f"no job moved, but idle workers cause about {daily:,.0f} commands a day"
+    if reads > 2 * _readers(activity) and (restless := _restless(activity)):
+        return (
+            f"{evidence}: those of {some(map(str, restless))} ask {reads:.0f} times a second. "
+            "Their drainDelay is in seconds; 5 or more delays no job, since a new one wakes them"
+        )
+    return (
+        f"{evidence}, each Worker object its share. A higher drainDelay and stalledInterval lower "
+        "that; so do fewer workers with a higher concurrency"
+    )

@@ -1,0 +1,216 @@
+"""Finds what uses a server's memory, and what can be deleted safely."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.clients import of_connections
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.doctor.judge import abandoned
+from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.commands import Commands
+from sturdis.model.replies import counted_memory
+from sturdis.model.report import Severity
+from sturdis.text.units import human_bytes
+
+SHOWN = 6
+"""Maximum number of memory consumers listed in a finding."""
+
+FRAGMENTED = 1.5
+"""Minimum ratio of RSS to used memory that is reported; activedefrag begins at 1.1."""
+
+FRAGMENTED_BYTES = 256 << 20
+"""Minimum excess of RSS over used memory, since small servers always look fragmented."""
+
+BUFFERS_PERCENT = 10
+"""Minimum size of client buffers that is reported, in per cent of maxmemory."""
+
+BUFFERS_BYTES = 32 << 20
+
+WORTH_CLEANING = 1 << 20
+"""Minimum size in bytes of jobs or events for which a cleanup is suggested."""
+
+GROWN_BYTES = 32 << 20
+"""Size of a queue's finished jobs or events at which a retention limit is advised early."""
+
+DELETABLE = ("completed", "events")
+"""Parts of a queue that `doctor --free-memory` deletes."""
+
+RETENTION = {"completed": "removeOnComplete", "failed": "removeOnFail"}
+
+KEPT_JOBS = 1_000
+"""Upper bound of the retention count that is advised for finished jobs or events."""
+
+FULL_PERCENT = 95
+"""Share of maxmemory from which writes are about to be refused, if they are not yet."""
+
+
+def is_full(activity: ServerActivity) -> bool:
+    """Return whether memory is full: a worker that starts now cannot fetch jobs."""
+    limit = activity.number("maxmemory")
+    return bool(limit) and 100 * counted_memory(activity.after) >= FULL_PERCENT * limit
+
+
+def used(activity: ServerActivity) -> str:
+    """Describe how much of maxmemory is in use: `38.2Mi of 38.4Mi`."""
+    counted = counted_memory(activity.after)
+    return f"{human_bytes(counted)} of {human_bytes(activity.number('maxmemory'))}"
+
+
+def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
+    """Return what can be deleted without losing work, the largest first, with its queue."""
+    parts = [
+        (share.queue, share)
+        for share in shares
+        if share.queue and share.kind in DELETABLE and share.size >= WORTH_CLEANING
+    ]
+    return sorted(parts, key=lambda part: -part[1].size)
+
+
+def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+    """Append the largest memory consumers to a diagnosis's evidence."""
+    buffers = human_bytes(activity.number("mem_clients_normal"))
+    ratio = activity.after.get("mem_fragmentation_ratio", "?")
+    lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
+    lines += (f"client buffers: {buffers}; fragmentation: {ratio}", activity.skipped)
+    return replace(diagnosis, seen="\n".join(filter(None, lines)))
+
+
+def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+    """Append retention advice, since maxmemory alone only turns growth into refused writes."""
+    large = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
+    steps = (step for share in large for step in _stop_growth(share, activity))
+    return replace(diagnosis, do="\n".join(dict.fromkeys((diagnosis.do, *steps))))
+
+
+def with_cleanup(
+    diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: str
+) -> Diagnosis:
+    """Replace the advice with what frees memory safely, the most effective first.
+
+    Args:
+        diagnosis: The finding that memory is full.
+        activity: The server's activity.
+        commands: Builds the command lines that messages suggest for the server.
+        more: Advice on raising the server's memory limit.
+    """
+    largest = _largest(activity)
+    steps = [more]
+    if deletable(largest):
+        free = commands.sturdis("doctor", "--free-memory")
+        steps.insert(0, f"{free}    deletes completed jobs and old events; it asks first")
+    large = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
+    steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
+    if abandoned.unused_queues(activity):
+        steps.append("remove the queues that queues.abandoned reports")
+        # The keys of queues that there was no time to read count as keys outside queues.
+        large = [share for share in large if share.queue or not activity.coverage.unread]
+    steps += (step for share in large for step in _keep(share, commands))
+    steps += (step for share in large for step in _stop_growth(share, activity))
+    return replace(diagnosis, do="\n".join(dict.fromkeys(steps)))
+
+
+def diagnose_memory(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for fragmentation, and one for client buffers."""
+    yield from _fragmented(activity, commands, is_managed=is_managed)
+    yield from _buffers(activity, commands)
+
+
+def _largest(activity: ServerActivity) -> list[MemoryShare]:
+    shares = activity.memory if isinstance(activity.memory, Sequence) else ()
+    return sorted((share for share in shares if share.size), key=lambda share: -share.size)
+
+
+def _line(share: MemoryShare) -> str:
+    error = f" ± {human_bytes(share.error)}" if share.error else ""
+    return f"{share.what}: {share.count} take {human_bytes(share.size)}{error}"
+
+
+def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
+    """Yield advice for leaked or unrecognized keys under a queue's prefix."""
+    if share.queue is None:
+        return
+    if share.kind.startswith("leak."):
+        repair = queue_task(commands, "repair", share.queue)
+        yield f"{repair}    saves the leaked keys in a file and deletes them; it asks first"
+    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value, Kind.UNPROVEN.value):
+        yield f"{queue_task(commands, 'check', share.queue)}    names the {share.what}"
+
+
+def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
+    """Yield advice for failed jobs and keys outside queues, which the user may still need."""
+    if share.queue is None:
+        yield "set an expiry on keys outside queues (SET … EX), or keep them on another server"
+    elif share.kind == "failed" and share.children:
+        yield (
+            f"keep {share.what}: {share.children} of those sampled are children in a flow, and "
+            "their parents would continue without them"
+        )
+    elif share.kind == "failed":
+        clean = queue_task(commands, "clean", share.queue, "--keep-failed", "1h")
+        yield (
+            f"{clean}    saves {share.what} in a file and deletes them, but for those that a flow "
+            "waits for"
+        )
+
+
+def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
+    """Yield advice that keeps these jobs or events from filling the memory again."""
+    if share.queue is None:
+        return
+    again = f"or {share.what} keep filling the memory"
+    most = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
+    if share.kind in RETENTION:
+        queues = activity.seen_queues
+        if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
+            yield f"give the jobs {RETENTION[share.kind]}: {most}, {again}"
+        else:
+            yield f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}"
+    elif share.kind == "events" and of_connections(activity.script_clients) == "python":
+        yield f"return small results from jobs, or call queue.trimEvents({most}), {again}"
+    elif share.kind == "events":
+        yield (
+            "return small results from jobs, or give every Queue streams: {events: {maxLen: "
+            f"{most}}}}}, {again}"
+        )
+    elif share.kind in ("waiting", "prioritized"):
+        yield f"once there is room, run more workers for {share.queue}, or its backlog returns"
+
+
+def _fragmented(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool
+) -> Iterator[Diagnosis]:
+    used, resident = activity.number("used_memory"), activity.number("used_memory_rss")
+    if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
+        return
+    defragment = commands.redis("config", "set", "activedefrag", "yes")
+    if is_managed:
+        defragment = "turn on activedefrag where the server is managed"
+    yield Diagnosis(
+        "memory.fragmented",
+        Severity.MINOR,
+        "memory is lost to fragmentation",
+        f"{human_bytes(resident)} resident for {human_bytes(used)} in use",
+        "The kernel counts resident memory, so the container may reach its limit before maxmemory.",
+        f"{commands.redis('memory', 'purge')}; {defragment}, if the server uses jemalloc",
+    )
+
+
+def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    size = activity.number("mem_clients_normal")
+    limit = activity.number("maxmemory")
+    if size < BUFFERS_BYTES or (limit and 100 * size < BUFFERS_PERCENT * limit):
+        return
+    yield Diagnosis(
+        "memory.buffers",
+        Severity.SERIOUS,
+        "client buffers use a lot of memory",
+        f"{human_bytes(size)} of maxmemory {human_bytes(limit)}",
+        "They count towards maxmemory: replies that clients do not read take room from jobs.",
+        f"{commands.redis('client', 'list')}    shows whose, by tot-mem and omem",
+    )

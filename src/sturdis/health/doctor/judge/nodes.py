@@ -1,0 +1,457 @@
+"""Diagnoses Kubernetes nodes that stopped reporting, and plans marking one as out of service."""
+
+import difflib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import longhorn
+from sturdis.access.kubernetes.rights import Right
+from sturdis.errors import ClusterError
+from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
+from sturdis.health.doctor.judge.advice import some
+from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, is_ready, readiness
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting
+
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
+"""Taint by which Kubernetes learns that a node is off: it moves the pods and detaches the volumes
+(non-graceful node shutdown)."""
+
+TWO_WRITERS = (
+    "If it is off, a person has to confirm that. If it is only cut off, its server keeps writing, "
+    "and with a second one on the same volume acknowledged jobs would be lost: "
+    "docs/decisions/kubernetes.md#lost-nodes."
+)
+
+CHECK_MACHINE = (
+    "check at the machine itself whether it is off: its power, its management board (IPMI), or the "
+    "provider's console"
+)
+
+
+def is_silent(node: Manifest) -> bool:
+    """Return whether a node no longer reports; one that reports a problem is not silent."""
+    return bool(readiness(node).get("status", "Unknown") == "Unknown")
+
+
+def is_declared(node: Manifest) -> bool:
+    """Return whether a node has the out-of-service taint."""
+    return any(taint["key"] == OUT_OF_SERVICE for taint in taints(node))
+
+
+def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
+    """Return whether any of a volume's attachments is to that node."""
+    return any(attachment["spec"].get("nodeName") == node for attachment in attachments)
+
+
+def taints(node: Manifest) -> list[Manifest]:
+    """Return the taints of a node."""
+    return list(node["spec"].get("taints") or ())
+
+
+def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield the problems of Kubernetes nodes, starting with the node of the server's pod."""
+    node = deployment.node
+    named = set()
+    if isinstance(node, dict) and not is_ready(node):
+        named.add(node["metadata"]["name"])
+        yield _silent(deployment, node) if is_silent(node) else _unwell(node)
+    if deployment.kubelet_error and deployment.state.pod:
+        yield _unreachable(deployment, deployment.state.pod["spec"].get("nodeName", ""))
+    for other in deployment.stranded:
+        if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
+            named.add(other.node["metadata"]["name"])
+            yield replace(_silent(other, other.node), severity=Severity.SERIOUS)
+    for declared in deployment.declared:
+        if is_ready(declared):
+            yield _returned(deployment, declared["metadata"]["name"])
+
+
+HANG_SECONDS = 1000
+"""How long Linux resends to a silent peer before it ends the connection, and some tolerance."""
+
+NOTICE_SECONDS = 90
+"""Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
+
+
+def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if workers have been inactive since a node was lost.
+
+    The queues may be empty, because producers hang on their dead connections too.
+    """
+    activity = deployment.activity
+    if isinstance(activity, Unseen) or activity.nameless_workers:
+        return
+    if isinstance(activity.queues, Unseen) or isinstance(activity.clients, Unseen):
+        return
+    for node in deployment.silent_nodes:
+        silent = _silent_seconds(deployment, node)
+        if silent is None or silent > HANG_SECONDS:
+            continue
+        stopped = [queue for queue in activity.queues if _hangs(queue, activity, silent)]
+        if stopped:
+            yield _hung(node["metadata"]["name"], silent, stopped, activity)
+            return
+
+
+def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
+    """Return whether work stopped just before a node became not ready, `silent` seconds ago.
+
+    A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
+    its connection for scripts.
+    """
+    history = queue.history
+    if history is None or history.last_work is None:
+        return False
+    has_checked = history.checked is not None and history.checked < silent
+    if has_checked or any(worker.blocks for worker in activity.workers_of(queue.queue)):
+        return False
+    return silent <= history.last_work <= silent + NOTICE_SECONDS
+
+
+def _hung(
+    node: str, silent: float, queues: Sequence[QueueSamples], activity: ServerActivity
+) -> Diagnosis:
+    names = some(queue.name for queue in queues)
+    evidence = (
+        f"{names}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
+        "waits for jobs or checks for stalled ones now"
+    )
+    severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
+    if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
+        evidence += f"; the server started {uptime} s ago"
+        severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS} s, {do}"
+    return Diagnosis(
+        "clients.hung",
+        severity,
+        f"workers have not come back since node {node} was lost",
+        evidence,
+        "Unless they ran on that node, they still wait on their connections to it. A lost node "
+        "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
+        f"{do}\nfor the next time, set proxy.everyNode: true in the spec\n"
+        + library_of(queues[0], activity).change("dead_connections"),
+    )
+
+
+def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None:
+    began = readiness(node).get("lastTransitionTime")
+    return (deployment.now - datetime.fromisoformat(began)).total_seconds() if began else None
+
+
+def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
+    name, pod = node["metadata"]["name"], _pod_name(deployment)
+    if deployment.answers is True:
+        return Diagnosis(
+            "node.kubelet",
+            Severity.SERIOUS,
+            f"node {name} does not report, but pod {pod} on it answers",
+            f"{silent_since(deployment, node)}; the pod answers through the API server",
+            "The machine is on; only its kubelet is down or cannot reach the API server. If the "
+            "pod ends it is not restarted, and the Service may no longer lead to it.",
+            f"restart the kubelet on {name}; do not declare the node off",
+        )
+    what = f"node {name} does not report, and pod {pod} is stuck on it"
+    off = deployment.commands.sturdis("doctor", "--node-is-off", name)
+    evidence = _evidence(deployment, node)
+    if is_declared(node):
+        return Diagnosis(
+            "node.silent", Severity.CRITICAL, what, f"{evidence}; it is declared off",
+            "It is declared off, and the pod has not left it yet.",
+            f"{off}    follows the pod until it serves",
+        )  # fmt: skip
+    why = "Kubernetes does not move the pod by itself."
+    if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
+        why = (
+            "Kubernetes has evicted the pod, but does not replace it. Longhorn does within a "
+            f"minute, if its {longhorn.POLICY} says so."
+        )
+    return Diagnosis(
+        "node.silent", Severity.CRITICAL, what, evidence, f"{why} {TWO_WRITERS}",
+        f"{CHECK_MACHINE}. Only if it is: {off}. If it is only cut off: fix its network, and the "
+        "pod continues where it is",
+    )  # fmt: skip
+
+
+def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
+    known = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
+    if isinstance(deployment.answers, Unseen):
+        known.append(f"whether it still answers is unknown: {deployment.answers.reason}")
+    return "; ".join(known)
+
+
+def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    return Diagnosis(
+        "node.unreachable",
+        Severity.SERIOUS,
+        f"node {name} does not answer, so pod {_pod_name(deployment)} cannot be examined",
+        f"the API server answers, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        "The node may have crashed just now: Kubernetes notices that after 40 to 50 s. Or only its "
+        "kubelet is down or cut off, and the server still runs.",
+        f"{CHECK_MACHINE}\nin a minute, {deployment.commands.sturdis('doctor')}    says how to "
+        "move the pod if the node has stopped reporting. If it still reports, open the way from "
+        "the API server to its kubelet (port 10250)",
+    )
+
+
+def _unwell(node: Manifest) -> Diagnosis:
+    name, condition = node["metadata"]["name"], readiness(node)
+    return Diagnosis(
+        "node.unwell",
+        Severity.SERIOUS,
+        f"node {name} reports that it is not ready",
+        f"since {condition.get('lastTransitionTime')}: {condition.get('reason')}: "
+        f"{condition.get('message')}",
+        "The machine is on, since its kubelet reports. Its pods may still be running.",
+        f"fix the reported cause on {name}: its container runtime, its disk or its network",
+    )
+
+
+def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    return Diagnosis(
+        "node.returned",
+        Severity.MINOR,
+        f"node {name} is back, but still declared off",
+        f"it is Ready and has the taint {OUT_OF_SERVICE}",
+        "No pod can run there until the taint is removed.",
+        deployment.commands.sturdis("doctor", "--node-returned", name),
+    )
+
+
+def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
+    """Describe since when a node has been silent, and its last report."""
+    condition = readiness(node)
+    began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
+    if seconds is None:
+        return "it has never reported"
+    last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
+    return f"not ready since {began}, for {lasting(seconds)}: {message} Last status: {last}"
+
+
+def stuck_pod(deployment: DeploymentFacts) -> str:
+    """Describe what the API server shows of a pod on a silent node."""
+    pod = deployment.state.pod
+    if pod is None:
+        return "the pod is gone"
+    ending = pod["metadata"].get("deletionTimestamp")
+    shown = f"Terminating since {ending}" if ending else "still shown as running"
+    return f"pod {_pod_name(deployment)} is {shown}"
+
+
+def attached_volume(deployment: DeploymentFacts) -> str:
+    """Describe the name of the pod's volume, and where it is attached."""
+    claim = deployment.state.claim
+    name = ((claim or {}).get("spec") or {}).get("volumeName")
+    if not name:
+        return "it has no volume"
+    if isinstance(deployment.attached, Unseen):
+        return f"volume {name}; where it is attached is unknown: {deployment.attached.reason}"
+    nodes = [attachment["spec"]["nodeName"] for attachment in deployment.attached]
+    where = f"attached to {', '.join(nodes)}" if nodes else "which no driver reports as attached"
+    return f"volume {name}, {where}"
+
+
+TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
+"""As in Kubernetes' documentation of the non-graceful node shutdown."""
+
+SPELLED = f"{TAINT['key']}={TAINT['value']}:{TAINT['effect']}"
+
+
+@dataclass(frozen=True)
+class NamedNode:
+    """The node that the user named."""
+
+    name: str
+    node: Manifest | None
+    """The Node object; None if the cluster has no node of that name."""
+    names: Sequence[str] = ()
+    """The names of all nodes, for a suggestion; filled only if `node` is None."""
+    pods: int | Unseen = 0
+    """How many pods it has, in all namespaces."""
+
+
+@dataclass(frozen=True)
+class NodeOffPlan:
+    """What `--node-is-off` does."""
+
+    node: str
+    target: str
+    is_declared: bool
+    """Whether the node already has the out-of-service taint."""
+    pod_name: str
+    pod_uid: str | None
+    """The UID of the pod to delete; None if the pod is not on that node."""
+    evidence: str
+    pods: int | Unseen
+    seconds: float
+    """Longest wait until the pod serves elsewhere."""
+    commands: Commands
+    warnings: Sequence[str] = ()
+    clients: str = ""
+    """Advice for clients once the pod serves again; empty if they recover by themselves."""
+
+    @property
+    def again(self) -> str:
+        """The command that repeats or resumes this plan."""
+        return self.commands.sturdis("doctor", "--node-is-off", self.node)
+
+    def __str__(self) -> str:
+        """Return the plan as it is shown before it is confirmed."""
+        taint = f"set the taint {SPELLED} on node {self.node};\n     this moves {self._pods}"
+        if self.is_declared:
+            taint = f"keep the taint {SPELLED}, which node {self.node} already has"
+        pod = f"delete pod {self.pod_name} without waiting for its node"
+        if self.pod_uid is None:
+            pod = f"leave pod {self.pod_name}, which is not on that node"
+        return (
+            f"doctor --node-is-off does this for {self.target}:\n  1. {taint}\n  2. {pod}\n  3. "
+            f"wait up to {self.seconds:.0f} s until it serves on another node\nKnown of "
+            f"{self.node}: {self.evidence}\nOnly you can know that it is off. If its server is "
+            "still running, two servers write to one volume, and acknowledged jobs are lost."
+        )
+
+    @property
+    def _pods(self) -> str:
+        count = "" if isinstance(self.pods, Unseen) else f"{self.pods} "
+        return f"all of its {count}pods, including those of other deployments"
+
+
+RESTART_CLIENTS = (
+    "restart workers and producers that have no socketTimeout: they still wait on their "
+    "connections to the lost node, for up to 15 minutes"
+)
+
+
+def off(
+    named: NamedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
+) -> NodeOffPlan:
+    """Return the plan for a node that the user says is powered off.
+
+    `clients_hang` is False if a proxy on each client's own node closes its connections.
+
+    Raises:
+        ClusterError: `cluster.node`: the node does not exist, is still running, or has neither the
+            pod nor its volume.
+    """
+    node = _found(named, deployment.commands)
+    pod = deployment.state.pod
+    is_here = pod is not None and pod["spec"].get("nodeName") == named.name
+    _refuse_running(named.name, node, deployment, is_here=is_here)
+    warnings = () if is_here else (_elsewhere(named.name, deployment),)
+    if is_here and isinstance(deployment.answers, Unseen):
+        name, why = _pod_name(deployment), deployment.answers.reason
+        warnings = (f"pod {name} could not be asked, and may still be running: {why}",)
+    return NodeOffPlan(
+        named.name,
+        deployment.target,
+        is_declared(node),
+        _pod_name(deployment),
+        pod["metadata"]["uid"] if pod and is_here else None,
+        _evidence(deployment, node),
+        named.pods,
+        seconds,
+        deployment.commands,
+        warnings,
+        RESTART_CLIENTS if clients_hang else "",
+    )
+
+
+def _found(named: NamedNode, commands: Commands) -> Manifest:
+    if named.node is not None:
+        return named.node
+    listing = commands.kubectl("get", "nodes", namespace="")
+    close = difflib.get_close_matches(named.name, named.names, 1)
+    raise ClusterError(
+        "cluster.node",
+        f"the cluster has no node {named.name}",
+        why=f"its nodes are {', '.join(named.names)}" if named.names else "it has no nodes at all",
+        do=f"did you mean {close[0]}?" if close else f"{listing}    lists them",
+    )
+
+
+def _refuse_running(
+    name: str, node: Manifest, deployment: DeploymentFacts, *, is_here: bool
+) -> None:
+    condition, why = readiness(node), ""
+    if is_ready(node):
+        why = f"it reports that it is Ready, last at {condition.get('lastHeartbeatTime')}"
+    elif not is_silent(node):
+        why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
+    elif is_here and deployment.answers is True:
+        why = f"pod {_pod_name(deployment)} on it answers through the API server"
+    if why:
+        commands = deployment.commands
+        drain = commands.kubectl("drain", name, namespace="")
+        raise ClusterError(
+            "cluster.node",
+            f"node {name} is not off",
+            why=f"{why}; nothing was changed",
+            do=f"{commands.sturdis('doctor')}    shows what is wrong; {drain}    moves the pods "
+            "off a running node",
+        )
+
+
+def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
+    """Return the warning that only the pod's volume is still on this node.
+
+    Raises:
+        ClusterError: `cluster.node`: the volume is not attached to this node either.
+    """
+    pod = deployment.state.pod
+    where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
+    attached = deployment.attached if isinstance(deployment.attached, Sequence) else ()
+    if is_attached(attached, name):
+        return f"{_pod_name(deployment)} is on {where}; only its volume is still attached to {name}"
+    taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
+    raise ClusterError(
+        "cluster.node",
+        f"nothing of this deployment is on node {name}",
+        why=f"pod {_pod_name(deployment)} is on {where}; nothing was changed",
+        do=f"{deployment.commands.sturdis('doctor')}    shows what is wrong; to set the taint for "
+        f"other deployments: {taint}",
+    )
+
+
+def _pod_name(deployment: DeploymentFacts) -> str:
+    pod, owner = deployment.state.pod, deployment.state.stateful_set
+    if pod is not None:
+        return str(pod["metadata"]["name"])
+    return f"{owner['metadata']['name']}-0" if owner else "of this deployment"
+
+
+def returned(named: NamedNode, commands: Commands) -> bool:
+    """Return whether a node that is back has a taint to remove.
+
+    Raises:
+        ClusterError: `cluster.node`: it does not exist, or is not Ready.
+    """
+    node = _found(named, commands)
+    if not is_declared(node):
+        return False
+    if is_ready(node):
+        return True
+    condition = readiness(node)
+    raise ClusterError(
+        "cluster.node",
+        f"node {named.name} is not back",
+        why=f"it has not been Ready since {condition.get('lastTransitionTime')}: "
+        f"{condition.get('message')}",
+        do="wait until it is Ready: without the taint, a node that is still cut off keeps its pods",
+    )
+
+
+def rights(namespace: str) -> list[Right]:
+    """Return the rights that are needed to declare a node off."""
+    return [
+        Right("patch", NODE, ""),
+        Right("delete", POD, namespace),
+        Right("watch", POD, namespace),
+        Right("watch", STATEFUL_SET, namespace),
+    ]

@@ -1,0 +1,355 @@
+"""Diagnoses of the errors that a server's clients get: refused commands, logins and connections."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Denial, ServerActivity
+from sturdis.health.doctor.judge.advice import as_history
+from sturdis.health.doctor.judge.workers import NO_WORKER
+from sturdis.health.verify.checks.server_errors import (
+    CAUSES,
+    FAILED_SNAPSHOT,
+    REFUSALS,
+    judge_pause,
+)
+from sturdis.health.verify.checks.settings import WHERE_MANAGED, hidden_settings
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.facts import ServerFacts, Unseen
+from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.report import Severity
+from sturdis.text.units import joined, lasting, printable
+
+RETRY_LOOP = 100
+"""Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
+
+REPEATED = 3
+"""Minimum number of errors that indicates a retrying program rather than a person's typo."""
+
+RECENT_SECONDS = 60
+"""Age up to which an entry of ACL LOG counts: BullMQ reconnects at least every 20 s."""
+
+SHOWN = 3
+"""Maximum number of ACL LOG entries listed in a finding."""
+
+BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
+"""Commands by which producers, workers and QueueEvents are recognised."""
+
+TOO_MANY_CLIENTS = "max number of clients reached"
+"""The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
+
+HAVE_RULES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
+"""Errors beside `REFUSALS` that this module or `scripts.failing` explains."""
+
+ERROR_COUNTERS = ("failed_calls", "rejected_calls")
+
+NO_CLUSTER_CLIENT = "A client that keeps getting MOVED does not know that this is a Redis Cluster."
+
+STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
+
+SYMPTOMS = ids_with(Trait.BLAMES_WORKERS)
+
+
+def without_symptoms(
+    of_queues: Iterable[Diagnosis], of_server: Sequence[Diagnosis]
+) -> list[Diagnosis]:
+    """Return the diagnoses of queues, without those that the server's state explains."""
+    is_stopped = any(finding.id in STOPS_WRITES for finding in of_server)
+    return [finding for finding in of_queues if not (is_stopped and finding.id in SYMPTOMS)]
+
+
+def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
+    """Blame a "no worker" finding on denied access, if the server is denying clients now."""
+    is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
+    if not is_refusing or of_queue.what != NO_WORKER:
+        return of_queue
+    return replace(
+        of_queue,
+        why="The server refuses clients, which are probably its workers.",
+        do="do as clients.denied says; if those clients are others, start its workers",
+    )
+
+
+def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
+    """Return the diagnosis for a server that rejected `doctor` because of maxclients."""
+    return Diagnosis(
+        "clients",
+        Severity.CRITICAL,
+        "no more connections are accepted: maxclients is reached",
+        reason,
+        "Workers and producers that are rejected do nothing until they can connect. A common cause "
+        "is a new Queue for each request, which is never closed.",
+        "restart the application with the most connections; its jobs stay on the server, so do "
+        "not restart that. On the server's machine, `ss -tn` shows where they come from\n"
+        f"then {commands.sturdis('doctor')}    shows who holds the rest, and how to raise "
+        "maxclients",
+    )
+
+
+def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if the server holds back writes."""
+    if facts.writes_paused:
+        judgement = judge_pause(facts)
+        yield Diagnosis(
+            "writes.paused",
+            Severity.CRITICAL,
+            judgement.problem,
+            judgement.seen,
+            judgement.why,
+            judgement.do,
+        )
+
+
+def _new_errors(activity: ServerActivity, word: str) -> int:
+    return max(0, replies.errors(activity.after, word) - replies.errors(activity.before, word))
+
+
+def _rate(activity: ServerActivity, word: str, count: int) -> str:
+    rate = count / activity.seconds if activity.seconds else float(count)
+    retries = "; clients retry without a pause" if rate >= RETRY_LOOP else ""
+    return f"{count} {word} errors within {activity.seconds:.1f} s: {rate:.0f} a second{retries}"
+
+
+def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:
+    after = activity.after
+    is_snapshot = after.get("aof_enabled") == "0" or (
+        after.get("rdb_last_bgsave_status") == "err" and after.get("aof_last_write_status") == "ok"
+    )
+    refusals = {**REFUSALS, "MISCONF": FAILED_SNAPSHOT} if is_snapshot else REFUSALS
+    for word, refusal in refusals.items():
+        if count := _new_errors(activity, word):
+            diagnosis = Diagnosis(
+                "errors.rising",
+                Severity.CRITICAL,
+                refusal.what,
+                _rate(activity, word, count),
+                "Each is a job that was not added, not fetched or not completed. Clients that "
+                "retry in a loop load the server and fill their logs.",
+                refusal.do(commands),
+            )
+            yield word, diagnosis
+
+
+def rising_counts(activity: ServerActivity) -> dict[str, str]:
+    """Describe each error count that rose while doctor itself sent nothing but INFO."""
+    load, rates = activity.load, {}
+    for name in load.after if load else ():
+        word = name.removeprefix("errorstat_")
+        if load and word != name:
+            count = replies.errors(load.after, word) - replies.errors(load.before, word)
+            if count >= REPEATED:
+                rates[word] = f"{count} {printable(word)} errors within {load.seconds:.1f} s"
+    return rates
+
+
+def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
+    load, rates = activity.load, rising_counts(activity)
+    others = [rate for word, rate in rates.items() if word not in (*REFUSALS, *HAVE_RULES)]
+    if load is None or not others:
+        return
+    before, after = (
+        sum(replies.calls(info, *BULLMQ_COMMANDS, counter=counter) for counter in ERROR_COUNTERS)
+        for info in (load.before, load.after)
+    )
+    if after - before >= REPEATED:
+        yield Diagnosis(
+            "errors.rising",
+            Severity.SERIOUS,
+            "the server answers the commands of queues with errors",
+            "; ".join(others),
+            "Each is a job that was not added, fetched or completed, unless the client retries it."
+            + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
+            "connect with a cluster client, such as Redis.Cluster of ioredis"
+            if "MOVED" in rates
+            else f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the clients' errors",
+        )
+
+
+def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for each kind of error that occurred between the samples."""
+    yield from (diagnosis for _word, diagnosis in _rising(activity, commands))
+    yield from _missing_scripts(activity, commands)
+
+
+def with_error_rates(
+    found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
+) -> list[Diagnosis]:
+    """Add each rising error count to the diagnosis of its cause, or else as a new diagnosis.
+
+    OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
+    """
+    merged = list(found)
+    for word, rising in _rising(activity, commands):
+        causes = () if word == "OOM" else CAUSES[word]
+        cause = next((diagnosis for diagnosis in merged if diagnosis.id in causes), None)
+        if cause is None or cause.severity is not Severity.CRITICAL:
+            merged.append(rising)
+        else:
+            merged[merged.index(cause)] = replace(cause, seen=f"{cause.seen}; {rising.seen}")
+    return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
+
+
+def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for NOSCRIPT errors, unless clients recover by resending the script."""
+    count = _new_errors(activity, "NOSCRIPT")
+    if count < REPEATED:
+        return
+
+    def sent(*names: str) -> int:
+        return replies.calls(activity.after, *names) - replies.calls(activity.before, *names)
+
+    if flushes := sent("script|flush"):
+        cause = f"SCRIPT FLUSH was called {flushes} times"
+        do = f"stop the program that calls it: {commands.redis('client', 'list')}    shows it as "
+        do += "cmd=script|flush while it is connected"
+    elif not sent("eval", "script|load", "script"):
+        cause = "no client sent a script again"
+        do = f"{RESTORE_FIRST}\n"  # the server may have restarted
+        do += "restart the producers and workers that log NOSCRIPT: they load their scripts when "
+        do += "they start. Behind a proxy, check that it passes on EVAL and SCRIPT LOAD"
+    else:
+        return
+    yield Diagnosis(
+        "errors.rising",
+        Severity.CRITICAL,
+        "clients call scripts that the server does not have",
+        f"{_rate(activity, 'NOSCRIPT', count)}; {cause}",
+        "A restart, a failover and SCRIPT FLUSH empty the script cache. Stored jobs are not "
+        "affected, but a call that is not repeated adds or completes no job.",
+        do,
+    )
+
+
+def _without_login(info: Mapping[str, str]) -> int:
+    """Count NOAUTH errors, except for PING, which health checks and Sturdis send before AUTH."""
+    return max(
+        0, replies.errors(info, "NOAUTH") - replies.calls(info, "ping", counter="rejected_calls")
+    )
+
+
+def _has_bullmq_client(activity: ServerActivity) -> bool:
+    if isinstance(activity.clients, Unseen):
+        return True
+    return any(client.command in BULLMQ_COMMANDS for client in activity.clients)
+
+
+def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
+    """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
+    recent = [denial for denial in activity.denials if denial.age <= RECENT_SECONDS]
+    wrong = [*_wrong_password(activity, [denial for denial in recent if denial.reason == "auth"])]
+    yield from wrong or _no_password(activity)  # commands after a failed login get NOAUTH, too
+    yield from _no_permission(
+        facts, [denial for denial in recent if denial.command in BULLMQ_COMMANDS]
+    )
+
+
+LOG_IN = (
+    "set the password (and the user name, if it has one) in the Redis URL or variables of every "
+    "producer and worker, and restart them; in a URL, percent-encode it"
+)
+ADD_USER = (
+    "correct the user name in the Redis URL or variables of these clients, or leave it out to log "
+    "in as default; or add that user to the server's ACL file: one that was only made by ACL "
+    "SETUSER is gone after a restart"
+)
+RETRY_SECONDS = 25
+"""A client that is still refused tries again within this time."""
+
+WHY_DENIED = "A client that cannot log in adds and processes no jobs. Stored jobs are safe."
+
+
+def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
+    total = _without_login(activity.after)
+    count = total - _without_login(activity.before)
+    if total < REPEATED:
+        return
+    if count > 0:
+        severity, what = Severity.CRITICAL, "clients are refused: they send no password"
+        evidence = _rate(activity, "NOAUTH", count)
+    elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
+        severity = Severity.SERIOUS
+        what = "clients were refused: they sent no password, or a wrong one"
+        evidence = f"{total} NOAUTH errors since the server started, none in the last "
+        evidence += f"{activity.seconds:.1f} s; no producer or worker is connected"
+    else:
+        return
+    yield Diagnosis("clients.denied", severity, what, evidence, WHY_DENIED, LOG_IN)
+
+
+def denial_notes(activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on NOAUTH errors that are too few or too old for a diagnosis."""
+    total = _without_login(activity.after)
+    if total and not any(_no_password(activity)):
+        yield f"NOAUTH errors since the server started: {total}; a client was not logged in"
+
+
+def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
+    count = _new_errors(activity, "WRONGPASS")
+    if repeated := [denial for denial in logins if denial.count >= REPEATED]:
+        lines = (f"{denial.count} times as {_user(denial)}, {_last(denial)}" for denial in repeated)
+        evidence = f"WRONGPASS: {joined(lines, SHOWN)}"
+    elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
+        evidence = _rate(activity, "WRONGPASS", count)
+    else:
+        return
+    cause, do = "wrong user name or password, or the user is disabled", LOG_IN
+    if repeated and all(denial.is_user_missing for denial in repeated):
+        cause, do = "the server does not have their user", ADD_USER
+    elif repeated and all(denial.user for denial in repeated):
+        cause = "wrong password, or the user is disabled"
+    is_acute = bool(count) or not _has_bullmq_client(activity)
+    finding = Diagnosis(
+        "clients.denied",
+        Severity.CRITICAL if is_acute else Severity.SERIOUS,
+        f"clients are refused: {cause}",
+        evidence,
+        WHY_DENIED,
+        f"{do}. If these clients are not yours, close the port to them",
+    )
+    is_over = not is_acute and all(denial.age > RETRY_SECONDS for denial in logins)
+    yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
+
+
+def _user(denial: Denial) -> str:
+    return denial.user or ("a user that does not exist" if denial.is_user_missing else "some user")
+
+
+def _last(denial: Denial) -> str:
+    return f"last from {denial.host} {lasting(denial.age)} ago"
+
+
+def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
+    by_user: dict[str, list[Denial]] = {}
+    for denial in denials:
+        if denial.reason in ("command", "key"):
+            by_user.setdefault(denial.user, []).append(denial)
+    for user, of_user in by_user.items():
+        refused = (f"{denial.reason} {denial.name}, {_last(denial)}" for denial in of_user)
+        rules = list(dict.fromkeys(rule for denial in of_user for rule in _rules(denial)))
+        grant = facts.commands.redis("acl", "setuser", user, *rules)
+        yield Diagnosis(
+            "clients.denied",
+            Severity.CRITICAL,
+            f"user {user or '(deleted)'} lacks permissions that BullMQ needs",
+            f"NOPERM: {joined(refused, SHOWN)}",
+            "A refused script adds or completes no job; one that is refused halfway leaves its "
+            "earlier writes.",
+            f"allow {' '.join(rules)} {WHERE_MANAGED}"
+            if hidden_settings(facts) or not user
+            else f"if that user is meant to use these queues: {grant}    lasts until the next "
+            f"restart, so add it to the server's ACL file or configuration too. This is reported "
+            f"for {RECENT_SECONDS} s after the last refusal",
+        )
+
+
+def _rules(denial: Denial) -> tuple[str, ...]:
+    """Return the ACL rules that allow what was denied: a command, or the keys of one queue."""
+    if denial.reason == "command":
+        is_script = denial.name in ("eval", "evalsha")  # clients fall back from one to the other
+        return ("+eval", "+evalsha", "+script|load") if is_script else (f"+{denial.name}",)
+    parts = denial.name.split(":")
+    return (f"~{':'.join(parts[:2])}:*" if parts[2:] else f"~{denial.name}",)

@@ -1,0 +1,528 @@
+"""Finds the problems of a server that answers, wherever it runs."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from msgspec import Struct, structs
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import (
+    NO_POD,
+    NOT_SAMPLED,
+    DeploymentFacts,
+    DiskSample,
+    Filesystem,
+    ServerActivity,
+)
+from sturdis.health.doctor.judge import abandoned, data, jobs, memory, refusals, transactions
+from sturdis.health.doctor.judge.advice import as_history
+from sturdis.health.doctor.judge.data import DataFiles
+from sturdis.health.verify import checks
+from sturdis.health.verify.checks import managed, server_errors
+from sturdis.health.verify.checks.check import NO_QUEUE, Check, is_cache
+from sturdis.health.verify.checks.memory import raise_limit, stop_evictions
+from sturdis.health.verify.checks.settings import hidden_settings
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model import replies
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.commands import Commands
+from sturdis.model.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.model.precautions import RESTORE_FIRST, restoring_first, saving_first
+from sturdis.model.report import Finding, Severity, Verdict
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import human_bytes
+
+FEWEST_SAMPLES = 5
+"""Samples that are needed to judge how long an fsync takes."""
+
+SLOW_SHARE = 50
+"""The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
+disk is busy for a few per cent of the time."""
+
+RECENT_SECONDS = 60
+"""Age up to which an event of LATENCY LATEST counts."""
+
+LONG_MILLISECONDS = 1000
+"""Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
+
+EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
+"""Events of LATENCY LATEST caused by the disk; recorded if latency-monitor-threshold is not 0."""
+
+
+DUE_SECONDS = 1.5
+"""Time after a write within which everysec must have started an fsync: 1 s, and some tolerance."""
+
+FORKED = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
+"""Fields of INFO that are 1 while a child process writes; fsyncs may be postponed then."""
+
+
+def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if writes are not followed by an fsync, although the disk is idle.
+
+    Args:
+        activity: The server's activity.
+        fsync: Its setting appendfsync; empty: not known.
+        commands: Builds the command lines that messages suggest for the server.
+    """
+    forked = any(
+        info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
+    )
+    seconds = waiting(activity.disk_samples)
+    if fsync != "everysec" or forked or seconds < DUE_SECONDS:
+        return
+    redis = commands.redis
+    yield Diagnosis(
+        "disk.unsynced",
+        Severity.SERIOUS,
+        "writes are not forced to disk",
+        f"the file grew, and no fsync started in the {seconds:.1f} s after that",
+        "everysec follows the wall clock: if that is set back, no fsync runs until it has caught "
+        "up. A kill loses nothing; a power cut loses everything written since then.",
+        f"{redis('config', 'set', 'appendfsync', 'always')}\n"
+        f"{redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
+        f"{redis('config', 'set', 'appendfsync', 'everysec')}    which then follows the new time",
+    )
+
+
+def waiting(disk_samples: Sequence[DiskSample]) -> float:
+    """Return for how many seconds the last write has been waiting for an fsync to start."""
+    for before, after in pairwise(disk_samples):
+        since = [sample for sample in disk_samples if sample.at >= before.at]
+        began = any(sample.is_syncing or sample.turns != before.turns for sample in since)
+        if after.size > before.size and before.turns is not None and not began:
+            return disk_samples[-1].at - after.at
+    return 0.0
+
+
+def diagnose_disk(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if fsyncs take too long."""
+    signs = tuple(_signs(activity))
+    if not signs:
+        return
+    threshold = commands.redis("config", "set", "latency-monitor-threshold", "100")
+    watch = "" if is_managed else f"{threshold}, then {commands.redis('latency', 'latest')}; "
+    yield Diagnosis(
+        "disk.slow",
+        Severity.SERIOUS,
+        "the disk is not keeping up",
+        "; ".join(signs),
+        "During an fsync, Redis acknowledges writes that exist only in memory: a kill or power cut "
+        "loses up to 2 s of them, or the longest fsync plus 1 s. After 2 s all clients wait.",
+        f"{watch}find out what else writes to that disk, or move the data to a faster one",
+    )
+
+
+def _signs(activity: ServerActivity) -> Iterator[str]:
+    if risen := activity.risen("aof_delayed_fsync"):
+        yield f"aof_delayed_fsync rose by {risen} within {activity.seconds:.1f} s"
+    if len(activity.disk_samples) >= FEWEST_SAMPLES and (
+        100 * activity.fsyncs >= SLOW_SHARE * len(activity.disk_samples)
+    ):
+        yield f"an fsync was running in {activity.fsyncs} of {len(activity.disk_samples)} samples"
+    for event in EVENTS:
+        latency = activity.latencies.get(event)
+        if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
+            yield (
+                f"{event} took {latency.last} ms, {latency.age} s ago, and up to {latency.longest} "
+                "ms before"
+            )
+
+
+FREE_WARN, FREE_FAIL = 20, 5
+"""Free space in per cent of the volume: the alert RedisVolumeFilling fires at the same 20; with 5,
+a rewrite no longer fits in most deployments."""
+
+CRITICAL, SERIOUS, MINOR = Severity
+
+
+Refusal, REFUSALS = server_errors.Refusal, server_errors.REFUSALS
+FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT
+RETRY_LOOP, TOO_MANY_CLIENTS = refusals.RETRY_LOOP, refusals.TOO_MANY_CLIENTS
+diagnose_error_rates = refusals.diagnose_error_rates
+"""Aliases kept for compatibility; see `refusals` and `server_errors`."""
+
+
+def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield the problems of the server's passwords and its volume."""
+    yield from _password(deployment)
+    yield from _volume(deployment)
+
+
+def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+    """Yield the problems that show in one sample of a server."""
+    if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
+        yield refusals.diagnose_full(facts.ping.reason, facts.commands)
+    yield from refusals.diagnose_pause(facts)
+    if not is_cache(facts):
+        yield from _evicted(spec, facts)
+    for check, finding in _findings(spec, facts):
+        if check.id == "memory.policy" and is_cache(facts):
+            continue
+        severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
+        if severity is not None and not server_errors.is_repeat(finding):
+            for part in finding.parts or (finding,):
+                diagnosis = Diagnosis(
+                    check.id, severity, part.problem, part.seen, part.why, part.do
+                )
+                yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
+
+
+def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:
+    """Yield why some checks of a server are unknown."""
+    for _check, finding in _findings(spec, facts):
+        if finding.verdict is Verdict.UNKNOWN and finding.seen != NOT_TRIED.reason:
+            yield Unseen(finding.seen, (finding.check,))
+
+
+def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
+    """Yield why facts about the server's pod and volume are missing."""
+    if isinstance(deployment.server, Unseen):
+        yield from () if deployment.server == NO_POD else (deployment.server,)
+    inside = deployment.inside
+    for fact in (inside,) if isinstance(inside, Unseen) else (inside.disk, inside.stale):
+        if isinstance(fact, Unseen) and fact != NO_POD:
+            yield fact
+
+
+def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
+    """Yield the results of those checks of `verify` whose failure is a problem."""
+    by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
+    for check in checks.CHECKS:
+        if check.fail is not None and check.id in by_check:
+            yield check, by_check[check.id]
+
+
+def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    stale = Unseen("") if isinstance(deployment.inside, Unseen) else deployment.inside.stale
+    pod = deployment.state.pod
+    if isinstance(stale, Unseen) or not stale or pod is None:
+        return
+    states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
+    started = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
+    yield Diagnosis(
+        "password.changed",
+        SERIOUS,
+        "passwords were changed while the server was running",
+        f"the Secret's {', '.join(sorted(stale))} is unknown to the server, which started at "
+        f"{started}",
+        "A server keeps the passwords that it was started with. Clients, the exporter and Sturdis "
+        "are refused (WRONGPASS) if they read the Secret now.",
+        f"{deployment.commands.sturdis('apply')}    adds the new passwords without a restart; the "
+        "old ones stay valid until the next one",
+    )
+
+
+def diagnose_quota(reply: str) -> Diagnosis:
+    """Return the diagnosis of a server that refuses commands for want of quota."""
+    finding = managed.used_up(reply)
+    return Diagnosis(
+        finding.check, CRITICAL, finding.problem, finding.seen, finding.why, finding.do
+    )
+
+
+def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    disk = deployment.inside if isinstance(deployment.inside, Unseen) else deployment.inside.disk
+    if not isinstance(disk, Filesystem) or not disk.total:
+        return
+    share = 100 * disk.free / disk.total
+    if share >= FREE_WARN:
+        return
+    grow = f"raise storage.size in the spec, then {deployment.commands.sturdis('grow')}"
+    rewrite = deployment.commands.redis("bgrewriteaof")
+    yield Diagnosis(
+        "volume.filling",
+        CRITICAL if share < FREE_FAIL else SERIOUS,
+        "the volume is almost full" if share < FREE_FAIL else "the volume is filling up",
+        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} are free: {share:.0f} %",
+        "A full volume stops all writes, and a rewrite needs room for a second copy of the data.",
+        f"{rewrite}    makes the file smaller; or {grow}"
+        if _has_room(deployment, disk.free)
+        else f"{grow}. Do not rewrite the append-only file before that: it would fill the volume",
+    )
+
+
+def _has_room(deployment: DeploymentFacts, free: int) -> bool:
+    """Return whether a rewrite would shrink the AOF, and twice the dataset fits on the volume."""
+    server = deployment.server
+    if isinstance(server, Unseen) or isinstance(server.info, Unseen):
+        return False
+    data = replies.number(server.info, "used_memory_dataset")
+    return 0 < 2 * data < min(free, replies.number(server.info, "aof_current_size"))
+
+
+def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+    info = facts.seen_info
+    count = info.get("evicted_keys", "0")
+    if count == "0":
+        return
+    policy = info.get("maxmemory_policy", "unknown")
+    is_over = policy == "noeviction"
+    stop = "" if is_over else f"{stop_evictions(spec, facts)}\nDo so at once. Then, "
+    yield Diagnosis(
+        "keys.evicted",
+        SERIOUS if is_over else CRITICAL,
+        "keys were evicted under an earlier policy" if is_over else "keys were evicted",
+        f"evicted_keys {count} since the server started; maxmemory-policy is now {policy}",
+        "At the memory limit, any policy but noeviction silently deletes keys, among them "
+        "BullMQ's jobs, locks and counters.",
+        f"{stop}{RESTORE_FIRST}\n"
+        "Compare the producers' records with the queues, and let the application add its "
+        "schedulers again. The count is reset when the server restarts",
+        is_over=is_over,
+    )
+
+
+LOSSES = ids_with(Trait.LOST_JOBS)
+
+
+class RunningServer(Struct, frozen=True):
+    """A server at an address, with its files if they are on this machine."""
+
+    target: str
+    server: ServerFacts
+    activity: ServerActivity | Unseen
+    files: DataFiles | NotVisible | Unseen
+    log: str = ""
+    """The end of its log, if that is on this machine."""
+
+
+def diagnose_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Diagnosis]:
+    """Yield a running server's problems, with advice adapted to its hosting provider."""
+    diagnoses = [*_diagnose_running(spec, facts, activity)]
+    has_lost_jobs = any(diagnosis.id in LOSSES for diagnosis in diagnoses)
+    for diagnosis in diagnoses:
+        do = saving_first(managed.offered(diagnosis.do, facts), facts.commands)
+        yield replace(diagnosis, do=restoring_first(do) if has_lost_jobs else do)
+
+
+def _diagnose_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Diagnosis]:
+    of_server = [_with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)]
+    if isinstance(activity, Unseen):
+        yield from of_server
+    else:
+        if jobs.is_only_paused(activity):
+            of_server = [finding for finding in of_server if finding.id != "bullmq.formats"]
+        yield from refusals.with_error_rates(of_server, activity, facts.commands)
+        denied = list(refusals.diagnose_denied(facts, activity))
+        yield from denied
+        yield from transactions.diagnose(activity, facts.commands)
+        of_queues = jobs.diagnose_queues(activity, facts.commands)
+        for diagnosis in refusals.without_symptoms(of_queues, of_server):
+            yield refusals.with_denials(diagnosis, denied)
+        is_managed = bool(hidden_settings(facts))
+        yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
+        config = facts.config if isinstance(facts.config, Mapping) else {}
+        yield from unsynced(activity, config.get("appendfsync", ""), facts.commands)
+        yield from memory.diagnose_memory(activity, facts.commands, is_managed=is_managed)
+        yield from jobs.diagnose_clients(activity, facts.commands)
+
+
+def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
+    """Return a note if the server looks like a cache without queues."""
+    if not is_cache(facts):
+        return ()
+    verify = facts.commands.sturdis("verify")
+    return (f"{NO_QUEUE}, and it evicts keys as a cache; {verify}    says what BullMQ would need",)
+
+
+def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
+    """Return the notes on a running server's queues and refused logins."""
+    if isinstance(activity, Unseen):
+        return ()
+    return (*jobs.queue_notes(activity, commands), *refusals.denial_notes(activity))
+
+
+def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
+    """Return a note if the server's append-only file is not readable from this machine."""
+    keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
+    if facts.provider or not keeps_file or not isinstance(files, NotVisible):
+        return ()
+    return (f"the append-only file was not read; {sturdis()} doctor --data DIR    reads it",)
+
+
+def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
+    """Return how complete the search for queues was: doctor's own if partial, else verify's."""
+    if isinstance(facts, Unseen):
+        return not_searched(facts)
+    if isinstance(activity, Unseen):
+        return _with_failure(facts.coverage, activity)
+    if not activity.coverage.is_complete:
+        return activity.coverage
+    if isinstance(activity.queues, Unseen):
+        return _with_failure(facts.coverage, activity.queues)
+    return facts.coverage
+
+
+def _with_failure(coverage: Coverage, unseen: Unseen) -> Coverage:
+    """Return an incomplete coverage: queues that could not be read are not absent."""
+    if coverage.is_complete:
+        return structs.replace(coverage, failures=(unseen.reason,))
+    return coverage
+
+
+def _with_advice(
+    diagnosis: Diagnosis, spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Diagnosis:
+    """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
+    if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
+        shown = memory.with_shares(diagnosis, activity)
+        return memory.with_cleanup(shown, activity, facts.commands, raise_limit(spec, facts))
+    if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
+        return memory.with_retention(memory.with_shares(diagnosis, activity), activity)
+    if diagnosis.id == "keys.expiry":
+        return abandoned.without_expiry_advice(diagnosis, facts)
+    if diagnosis.id == "clients" and isinstance(activity, ServerActivity):
+        has_room = 2 * activity.number("connected_clients") < activity.number("maxclients")
+        has_stopped = activity.number("rejected_connections") and not activity.risen(
+            "rejected_connections"
+        )
+        if has_room and has_stopped:
+            return as_history(diagnosis, "connections were rejected earlier")
+    if diagnosis.id == "persistence.write":
+        do = (
+            "do not restart; fix the disk first: free space, or the I/O errors in the server's "
+            f"log; then, even if writes work again, {facts.commands.sturdis('doctor', '--heal')}"
+        )
+        return replace(diagnosis, do=do)
+    return diagnosis
+
+
+def unseen_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Unseen]:
+    """Yield why facts about a server are missing, except reasons that repeat the error of PING."""
+    yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
+
+
+def _unseen_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Unseen]:
+    yield from unseen_facts(spec, facts)
+    if isinstance(activity, Unseen):
+        yield from () if activity == NOT_SAMPLED else (Unseen(activity.reason, ("activity",)),)
+        return
+    for name, fact in (
+        ("clients.list", activity.clients),
+        ("queues", activity.queues),
+        ("queues.memory", activity.memory),
+        ("queues.keys", activity.check),
+    ):
+        if isinstance(fact, Unseen):
+            yield Unseen(fact.reason, (name,))
+    if activity.skipped:
+        yield Unseen(activity.skipped, ("queues.all",))
+
+
+def of_files(files: DataFiles | NotVisible | Unseen, commands: Commands) -> Sequence[Diagnosis]:
+    """Return the problems of a server's files, if they are visible."""
+    return tuple(data.diagnose(files, commands)) if isinstance(files, DataFiles) else ()
+
+
+def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
+    """Yield why files were not read. Files on another machine do not count."""
+    if isinstance(files, Unseen):
+        yield Unseen(files.reason, ("files",))
+    elif isinstance(files, DataFiles) and files.unread:
+        yield Unseen(
+            f"there was no time to read {files.unread} bytes of {files.folder}: "
+            f"{sturdis()} repair DATA --dry-run on a copy reads everything",
+            ("files",),
+        )
+
+
+FAILED = re.compile(
+    r"(?:Short write while|Error) writing to the AOF file|AOF write error looks solved"
+)
+"""Log lines about failed writes. Of several within 30 s the server logs only the first, whatever
+its kind."""
+
+REWRITE_STARTED = "append only file rewriting started"
+REWRITE_FINISHED = "AOF rewrite finished successfully"
+SERVING = "Ready to accept connections"
+"""Log lines of all servers in the test matrix."""
+
+MISCONF = "MISCONF"
+
+
+@dataclass(frozen=True)
+class LoggedWriteFailures:
+    """What a log says about failed writes."""
+
+    line: str = ""
+    """The last failed write's log line; empty if none, or if a rewrite or restart followed."""
+    is_repaired: bool = False
+    """Whether a complete rewrite or a start followed a failed write."""
+
+
+def read_log(log: str) -> LoggedWriteFailures:
+    """Return what a server's log, or the end of it, says about failed writes."""
+    failures, started = LoggedWriteFailures(), False
+    for line in log.splitlines():
+        if FAILED.search(line):
+            failures, started = LoggedWriteFailures(line=line.strip()), False
+        elif REWRITE_STARTED in line:
+            started = True
+        elif SERVING in line or (REWRITE_FINISHED in line and started):
+            failures = LoggedWriteFailures(is_repaired=failures.is_repaired or bool(failures.line))
+    return failures
+
+
+def is_likely(info: dict[str, str]) -> bool:
+    """Return whether INFO suggests that a full disk has left zero bytes in the AOF.
+
+    This stays true after a rewrite, which does not reset the count of errors.
+    """
+    is_on = info.get("aof_enabled") == "1" and info.get("aof_last_write_status") == "ok"
+    return is_on and replies.errors(info, MISCONF) > 0 and info.get("aof_rewrites") != "0"
+
+
+def diagnose_cut_writes(
+    facts: ServerFacts, files: DataFiles | NotVisible | Unseen, log: str
+) -> Iterator[Diagnosis]:
+    """Warn that a short write may have corrupted the AOF, unless the file itself was checked.
+
+    Args:
+        facts: Facts about the server.
+        files: Its files.
+        log: The end of its log; empty: not read.
+    """
+    info = {} if isinstance(facts.info, Unseen) else dict(facts.info)
+    if facts.provider and not facts.provider.is_container:  # its files are the provider's
+        return
+    logged = read_log(log)
+    is_read = isinstance(files, DataFiles) and not files.unread
+    if info.get("aof_last_write_status") != "ok" or is_read or logged.is_repaired:
+        return
+    if not logged.line and not is_likely(info):
+        return
+    commands, reset = facts.commands, ""
+    heal = commands.sturdis("doctor", "--heal")
+    if not logged.line:  # INFO does not say when a rewrite was
+        reset = (
+            f"\nthen {commands.redis('config', 'resetstat')}    without the log or the files, "
+            "this is reported until the statistics are reset"
+        )
+    yield Diagnosis(
+        "aof.cut_short",
+        Severity.SERIOUS,
+        "do not restart: the disk was full, and the append-only file may no longer load",
+        f"its log: {logged.line}"
+        if logged.line
+        else f"errorstat_MISCONF {info[f'errorstat_{MISCONF}']}, and writes are accepted again",
+        "If a full disk cuts a write short, zeros remain in the middle of a file that was "
+        "rewritten before. The server does not report this again, and its next start fails. Its "
+        "memory is intact.",
+        f"{commands.redis('bgrewriteaof')}    at once, before any restart; or {heal}" + reset,
+    )

@@ -1,0 +1,164 @@
+"""Checks whether the server still has the condition that an error in a log reports."""
+
+from collections.abc import Callable, Mapping
+
+from msgspec import Struct
+
+from sturdis.health.doctor.logs.lines import Tally
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.providers import Provider
+from sturdis.text.units import human_bytes, lasting
+
+RESTART_SECONDS = 60
+"""Maximum time between the last error and a server's start for the two to be related."""
+
+
+class ServerNow(Struct, frozen=True):
+    """The current state of a server that has accepted our login."""
+
+    info: Mapping[str, str]
+    """The fields of INFO; empty if it is refused."""
+    commands: Commands
+    now: float
+    """When the state was read, in seconds since the epoch."""
+    port: int = 0
+    has_tls: bool = False
+    has_password: bool = False
+    settings: Mapping[str, str] = {}
+    """`timeout`, `bind` and `port`; empty if CONFIG is refused."""
+    provider: Provider | None = None
+    worker_ages: tuple[int, ...] | None = None
+    """Seconds since each worker connected; None if the connections could not be listed."""
+    clients: frozenset[str] = frozenset()
+    """The Redis clients that the workers use, if they report them."""
+    failed_logins: Mapping[str, float] = {}
+    """Seconds since the last failed login, by its reason, such as `unknown_user`."""
+    has_stopped_workers: bool = False
+    """Whether doctor found workers missing or refused. Other workers being connected then does
+    not show that an error is over."""
+
+    @property
+    def uptime(self) -> int | None:
+        """Seconds since the server started; None if INFO does not say."""
+        seconds = self.info.get("uptime_in_seconds", "")
+        return int(seconds) if seconds.isdecimal() else None
+
+    def started_during(self, tally: Tally) -> bool:
+        """Return whether an error began before the server's start, and ended at about that time."""
+        first, last = tally.first.time, tally.last.time
+        if self.uptime is None or not (first and first.epoch and last and last.epoch):
+            return False
+        start = self.now - self.uptime
+        return first.epoch <= start + 1 and abs(last.epoch - start) <= RESTART_SECONDS
+
+
+class Comparison(Struct, frozen=True):
+    """The server's evidence for a finding."""
+
+    seen: str
+    do: str = ""
+    """Advice that replaces the error's standard advice from `table/`; empty for no change."""
+    is_over: bool = False
+    """Whether the server no longer has the condition."""
+
+
+FULL = 0.9
+"""Share of a limit at which it counts as reached, since usage varies from moment to moment."""
+
+
+def _limit(used: int, limit: int, shown: Callable[[int], str], name: str) -> Comparison | None:
+    if not limit:
+        return None
+    evidence = f"the target uses {shown(used)} of its {name} of {shown(limit)}"
+    if used >= FULL * limit:
+        return Comparison(evidence)
+    return Comparison(f"{evidence}: that was earlier, or on another server", is_over=True)
+
+
+def _memory(server: ServerNow) -> Comparison | None:
+    if server.info.get("maxmemory") == "0":
+        evidence = "the target has no maxmemory: that was earlier, or on another server"
+        return Comparison(evidence, is_over=True)
+    limit = replies.number(server.info, "maxmemory")
+    return _limit(replies.counted_memory(server.info), limit, human_bytes, "maxmemory")
+
+
+def _clients(server: ServerNow) -> Comparison | None:
+    used, limit = (
+        replies.number(server.info, name) for name in ("connected_clients", "maxclients")
+    )
+    return _limit(used, limit, str, "maxclients")
+
+
+def _saving(server: ServerNow) -> Comparison | None:
+    names = ("rdb_last_bgsave_status", "aof_last_write_status", "aof_last_bgrewrite_status")
+    states = {server.info.get(name) for name in names}
+    if "err" in states:
+        return Comparison("the target still cannot save")
+    evidence = "the target reports no failed save: that was earlier, or on another server"
+    return Comparison(evidence, is_over=True) if "ok" in states else None
+
+
+def _eviction(server: ServerNow) -> Comparison | None:
+    policy = server.info.get("maxmemory_policy")
+    if policy == "noeviction":
+        evidence = (
+            "the target has noeviction: it was changed since, or the client uses another server"
+        )
+        return Comparison(evidence, is_over=True)
+    if policy is None:
+        return None
+    evicted = replies.number(server.info, "evicted_keys")
+    evidence = f"the target has {policy}, and has evicted {evicted:,} keys"
+    return Comparison(evidence, do=server.provider.no_eviction if server.provider else "")
+
+
+def _uptime(server: ServerNow) -> str:
+    if server.uptime is None:
+        return "its last start is not known"
+    return f"it started {lasting(server.uptime)} ago"
+
+
+def _answers(server: ServerNow) -> Comparison:
+    return Comparison(f"the target answers from here, and {_uptime(server)}")
+
+
+def _login(server: ServerNow) -> Comparison:
+    if server.has_password:
+        return Comparison("the target accepts the login that was given here: use that one")
+    return Comparison("the target needs no password: the client uses another user or server")
+
+
+def _started(server: ServerNow) -> Comparison | None:
+    if server.info.get("loading") != "0":
+        return None
+    return Comparison(f"the target has loaded its data; {_uptime(server)}", is_over=True)
+
+
+def _clustered(server: ServerNow) -> Comparison | None:
+    if server.info.get("cluster_enabled") == "1":
+        return Comparison("the target is in cluster mode")
+    return None  # a provider's proxy may hide that it is clustered
+
+
+def _version(server: ServerNow) -> Comparison | None:
+    version = server.info.get("redis_version")
+    return Comparison(f"the target reports version {version}") if version else None
+
+
+COMPARISONS: Mapping[str, Callable[[ServerNow], Comparison | None]] = {
+    "oom": _memory,
+    "max_clients": _clients,
+    "eviction": _eviction,
+    "reset": _answers,
+    "loading": _started,
+    **dict.fromkeys(("snapshot_failed", "aof_failed", "disk_full", "save_failed"), _saving),
+    **dict.fromkeys(("refused", "loopback", "unknown_host", "ipv6", "unreachable"), _answers),
+    **dict.fromkeys(("gave_up", "tls_mismatch", "not_redis"), _answers),
+    **dict.fromkeys(("no_password", "wrong_password"), _login),
+    **dict.fromkeys(("crossslot", "moved"), _clustered),
+    **dict.fromkeys(("old_server", "aging_server", "command_missing"), _version),
+}
+"""For each kind of error, the function that checks the server for the same condition. The
+function returns None if the server shows nothing useful."""

@@ -1,0 +1,242 @@
+"""Turns the JSON or CSV export of a log console into plain lines, the oldest first.
+
+Consoles store each line of a stack trace as an entry, and often list the newest first. The order
+must be restored before an error can be matched with its stack trace or with later lines.
+"""
+
+import csv
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, pairwise
+
+from sturdis.health.doctor.logs import text
+from sturdis.health.doctor.logs.lines import Log
+from sturdis.health.doctor.logs.times import time_of
+
+MAX_BYTES = 64 * 1024 * 1024
+"""An export is converted in memory. A larger one is searched as plain text."""
+
+ORDER_SAMPLE = 200
+"""Lines whose times decide whether a log is in reverse order."""
+
+MESSAGE_KEYS = (
+    "message", "msg", "textpayload", "log", "line", "content", "text", "body", "raw", "logs",
+    "logmessage", "logentry", "resultdescription",
+)  # fmt: skip
+LEVEL_KEYS = ("level", "severity", "levelname", "loglevel", "severitytext")
+_TIME_KEYS = (
+    "timestamp", "timestampinms", "time", "ts", "date", "datetime", "dt", "timegenerated",
+    "timegeneratedutc", "timeutc",
+)  # fmt: skip
+_ERROR_KEYS = (
+    "err", "error", "exception", "reason", "failedreason", "errmessage", "errormessage", "stack",
+    "stacktrace", "errstack", "errorstack",
+)  # fmt: skip
+_PROCESS_KEYS = ("service", "servicename", "container", "containername", "logstreamname", "pod")
+_NESTED_KEYS = ("jsonpayload", "attributes", "source", "fields", "content")
+"""Keys under which Google Cloud, Datadog and Elasticsearch put the application's own fields."""
+
+_JSON_DOCUMENT = re.compile(
+    rb'\s*(?:\[\s*[\[{\]]|\[\s*"|\{\s*\n|\{[^\n]{0,500}?"\s*:\s*\[\s*[\[{\]])'
+)
+
+_JSON_LINES = re.compile(rb'\s*\{.*\}\s*\n\{"')
+_PASTED = re.compile(rb"^(?:```|//).*", re.MULTILINE)
+"""Code fences and comments around JSON that was copied from a ticket."""
+
+Entries = list[tuple[int, str]]
+"""The text of each entry, with its position in the file."""
+
+
+def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]]:
+    """Return a log's description and its text in UTF-8. A plain log in order is only streamed."""
+    chunks = text.in_utf8(iter(content))
+    head = next(chunks, b"")
+    sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE)[:ORDER_SAMPLE]
+    is_json = _JSON_DOCUMENT.match(_PASTED.sub(b"", head)) and not _JSON_LINES.match(head)
+    header = _csv_header(sample)
+    if not (is_json or header or _is_newest_first(sample)):
+        return Log(name), chain([head], chunks)
+    parts, size = [head], len(head)
+    for chunk in chunks:
+        parts.append(chunk)
+        size += len(chunk)
+        if size > MAX_BYTES:
+            return Log(name, is_unconverted=True), chain(parts, chunks)
+    whole = (_PASTED.sub(b"", b"".join(parts)) if is_json else b"".join(parts)).decode(
+        errors="replace"
+    )
+    try:
+        if is_json and (entries := _json_entries(whole)) is not None:
+            return _in_order(Log(name, unit="entry"), entries)
+        return _in_order(Log(name), _csv_entries(whole, *header) if header else _entries(whole))
+    except (ValueError, RecursionError, csv.Error):
+        return Log(name, is_unconverted=True), parts
+
+
+def _in_order(log: Log, entries: Entries) -> tuple[Log, list[bytes]]:
+    step = len(entries) // ORDER_SAMPLE + 1
+    if _is_newest_first([entry for _position, entry in entries[::step]]):
+        entries.reverse()
+    for position, entry in entries:
+        for offset in range(entry.count("\n") + 1):
+            log.positions.append(position + offset if log.unit == "line" else position)
+    return log, [f"{entry}\n".encode(errors="replace") for _position, entry in entries]
+
+
+def _is_newest_first(lines: Sequence[str]) -> bool:
+    times = filter(None, (time_of(text.plain(line.encode(errors="replace"))) for line in lines))
+    steps = [later.since(earlier) or 0 for earlier, later in pairwise(times)]
+    # Lines of several processes are slightly out of order, so a clear majority is required.
+    return sum(step < 0 for step in steps) > 4 * sum(step > 0 for step in steps)
+
+
+def _entries(whole: str) -> Entries:
+    """Split plain text into entries. A line without a time stays with the line before it."""
+    groups: list[tuple[int, list[str]]] = []
+    for number, line in enumerate(whole.removesuffix("\n").split("\n"), 1):
+        if not groups or time_of(text.plain(line.encode())):
+            groups.append((number, []))
+        groups[-1][1].append(line)
+    return [(number, "\n".join(lines)) for number, lines in groups]
+
+
+def _csv_header(lines: Sequence[str]) -> tuple[int, str] | None:
+    """Return the index of the header line and its delimiter; None if the text is not CSV."""
+    for index, line in enumerate(lines[:10]):  # a title may come first
+        for delimiter in ",;\t|":
+            names = {_key(name) for name in line.split(delimiter)}
+            if ":" not in line and names & {*MESSAGE_KEYS} and names & {*_TIME_KEYS}:
+                return index, delimiter
+    return None
+
+
+def _csv_entries(whole: str, header_index: int, delimiter: str) -> Entries:
+    file = io.StringIO(whole, newline=None)
+    entries = [(index + 1, file.readline().rstrip("\n")) for index in range(header_index)]
+    reader = csv.reader(file, delimiter=delimiter, skipinitialspace=True)
+    names = next(reader)
+    lines_read = reader.line_num
+    for row in reader:
+        entry = _as_text(dict(zip(names, row, strict=True))) if len(row) == len(names) else None
+        entries.append((header_index + lines_read + 1, entry or " ".join(row)))
+        lines_read = reader.line_num
+    return entries
+
+
+def _json_entries(whole: str) -> Entries | None:
+    """Return the entries of JSON documents; None if the text only begins like one."""
+    decoder, space = json.JSONDecoder(strict=False), re.compile(r"\S")
+    entries: list[str] = []
+    position = 0
+    while start := space.search(whole, position):
+        try:
+            document, position = decoder.raw_decode(whole, start.start())
+        except ValueError:
+            if not position and re.match(r'[\s\[{]+"', whole):  # a truncated export
+                raise
+            return None
+        entries += _walk(document)
+    return list(enumerate(entries, 1))
+
+
+def _walk(value: object) -> Iterator[str]:
+    """Yield the entries in a JSON value, however deep the console has wrapped them."""
+    match value:
+        case [{"field": _, "value": _}, *_]:  # CloudWatch Logs Insights
+            cells = [cell for cell in value if isinstance(cell, dict)]
+            yield from _walk({str(cell.get("field")): cell.get("value") for cell in cells})
+        case [str(time), str(line), *_] if time.isdecimal():  # Loki
+            yield f"{time} {line}"
+        case list():
+            for item in value:
+                yield from _walk(item)
+        case dict():
+            if entry := _as_text(value):
+                yield entry
+            elif _is_wrapper(value):
+                yield from _walk([item for item in value.values() if isinstance(item, list | dict)])
+            else:
+                yield json.dumps(value, ensure_ascii=False)
+        case _:
+            yield str(value)
+
+
+def _is_wrapper(value: object) -> bool:
+    """Return whether a value holds a list of entries, rather than being one entry."""
+    if isinstance(value, dict):
+        is_entry = first_of(fields_of(value), (*_TIME_KEYS, *LEVEL_KEYS))
+        return not is_entry and any(map(_is_wrapper, value.values()))
+    return isinstance(value, list) and all(isinstance(item, list | dict) for item in value)
+
+
+def _as_text(record: Mapping[str, object]) -> str | None:
+    """Return an entry as Compose would print it; None if it has no message field."""
+    fields = fields_of(record)
+    message = message_of(fields)
+    if not message:
+        return None
+    process = re.sub(r"[^\w.-]", "-", first_of(fields, _PROCESS_KEYS))[-60:]
+    times = [first_of(fields, [key]) for key in _TIME_KEYS]
+    times.insert(0, f"{first_of(fields, ['date'])} {first_of(fields, ['time'])}".strip())
+    prefix = f"{process} | " if process else ""
+    prefix += _best_time(filter(None, times))
+    if is_error_level(first_of(fields, (*LEVEL_KEYS, "status"))) and re.match(
+        r"(?!at )\w", message
+    ):
+        message = f"ERROR {message}"
+    return "\n".join(f"{prefix} {line}" for line in message.split("\n"))
+
+
+def _best_time(candidates: Iterable[str]) -> str:
+    """Return the first time that has a zone, else the first that can be parsed, else nothing."""
+    local = ""
+    for written in candidates:
+        time = time_of(written.lower().encode(errors="replace"))
+        if time and time.epoch:
+            return written
+        if time:
+            local = local or written
+    return local
+
+
+def fields_of(record: Mapping[str, object]) -> dict[str, object]:
+    """Return the fields of a structured entry, with keys reduced to lower-case letters."""
+    fields = {_key(key): value for key, value in record.items()}
+    for key in _NESTED_KEYS:
+        if isinstance(nested := fields.get(key), dict):
+            fields = fields_of(nested) | fields
+    return fields
+
+
+def message_of(fields: Mapping[str, object]) -> str:
+    """Return an entry's message, followed by its error and stack trace if those are separate."""
+    message = first_of(fields, MESSAGE_KEYS).rstrip()
+    for key in _ERROR_KEYS:
+        error = fields.get(key)
+        if isinstance(error, dict):
+            error = first_of(error, ("stack", "message", "code"))
+        if isinstance(error, list):  # NestJS
+            error = "\n".join(part for part in error if isinstance(part, str))
+        if isinstance(error, str) and error not in message:
+            message = error if message in error else f"{message}: {error}"
+    return message
+
+
+def first_of(fields: Mapping[str, object], keys: Iterable[str]) -> str:
+    """Return the first text or number under one of the keys; empty if there is none."""
+    values = (fields.get(key) for key in keys)
+    return next(
+        (str(value) for value in values if value and isinstance(value, str | int | float)), ""
+    )
+
+
+def is_error_level(level: str) -> bool:
+    """Return whether a log level is an error or worse. pino and Bunyan write 50 and 60."""
+    return level.strip().lower() in {"error", "err", "fatal", "critical", "crit", "50", "60"}
+
+
+def _key(name: str) -> str:
+    return re.sub(r"^jsonpayload\.|[^a-z]", "", name.lower())

@@ -1,0 +1,149 @@
+"""Collects the facts that point to one cause of an error, or rule one out.
+
+The table names these facts in `shown_by` and `ruled_out_by`. A fact that could not be observed is
+absent, and so is its opposite, so the causes that depend on it stay listed.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+
+from sturdis.health.doctor.logs.confirm import ServerNow
+from sturdis.health.doctor.logs.kinds import Cause, Kind
+from sturdis.health.doctor.logs.lines import Tally
+from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_PRECISION, least_age
+from sturdis.model import replies
+
+FACTS = {
+    "restarted": "the target started at that time",
+    "was_up": "the target was running during all of these errors",
+    "plain": "the target is reached without TLS",
+    "tls": "the target is reached with TLS",
+    "tls_unused": "the target uses TLS, and no worker is connected to it",
+    "same_port": "the client uses the target's port",
+    "other_port": "the client uses another port than the target",
+    "binds_all": "the target listens on all its addresses",
+    "idle_timeout": "the target's setting `timeout` closes idle connections",
+    "no_idle_timeout": "the target does not close idle connections (timeout 0)",
+    "unknown_user": "ACL LOG shows logins as a user that the target does not have",
+    "disabled_user": "ACL LOG shows logins as a user that is switched off",
+    "default_user": "ACL LOG shows failed logins as `default`, and the target has other users",
+    "known_user": "ACL LOG shows failed logins as a user that exists and is on",
+    "evicted": "the target has evicted keys",
+    "no_evictions": "the target has evicted no key",
+    "survived": "the workers stayed alive",
+    "replaced": "the workers were restarted after the last stall",
+    "no_flush": "the target has not been flushed",
+    "master": "the target is a master",
+    "replica": "the target is a replica",
+    "cluster": "the target is in cluster mode",
+    "standalone": "the target is not in cluster mode",
+    "old_release": "the target is older than Redis 6.2",
+    "new_release": "the target is Redis 6.2 or later",
+    "custom_port": "the port is not the default",
+    "ipv4_refused": "127.0.0.1 is refused",
+    "logged_by_server": "the server itself logged this",
+    "short_timeout": "the timeout is no longer than a worker's blocking read",
+    "long_timeout": "the timeout is longer than a worker's default blocking read",
+}
+"""The wording of each fact, by name. An unlisted fact `logs.ID` means that the log also has
+errors of the kind ID."""
+
+BLOCKING_READ_MS = 10_000
+
+
+def facts(tally: Tally, server: ServerNow | None, *, is_over: bool) -> set[str]:
+    """Return the names of the facts that hold for an error."""
+    names = set()
+    for message, value in tally.examples:
+        if message.kind.id == "socket_timeout" and value.isdecimal():
+            names.add("short_timeout" if int(value) <= BLOCKING_READ_MS else "long_timeout")
+        if message.kind.id == "refused" and value and not value.endswith(":6379"):
+            names.add("custom_port")
+        if value.startswith("127.0.0.1:"):
+            names.add("ipv4_refused")
+        if "in the log of Redis" in message.source:
+            names.add("logged_by_server")
+    if server:
+        names.update(_history(tally, server))
+    if server and not is_over:  # today's settings may be what ended the error
+        names.update(_network(tally, server), _topology(server), _logins(tally, server))
+    return names
+
+
+def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], list[str]]:
+    """Return an error's likely causes, and the wording of the facts that selected them.
+
+    If no known fact supports a cause, the causes that are not ruled out are returned.
+    """
+    possible, pointed_to, against, supporting = [], [], [], []
+    for cause in kind.causes:
+        if objections := [name for name in cause.ruled_out_by if name in known]:
+            against += [] if cause.only_if_shown else objections
+        elif support := [name for name in cause.shown_by if name in known]:
+            pointed_to.append(cause)
+            supporting += support
+        elif not cause.only_if_shown:
+            possible.append(cause)
+    deciding = dict.fromkeys(name for name in supporting or against if name != f"logs.{kind.id}")
+    return pointed_to or possible, [
+        FACTS.get(name, f"the log also has {name}") for name in deciding
+    ]
+
+
+def _history(tally: Tally, server: ServerNow) -> Iterator[str]:
+    if server.uptime is None:
+        return
+    time = tally.first.time
+    age = time.age(server.now) if time else None
+    was_up = age is not None and age[1] + UPTIME_PRECISION < server.uptime
+    if was_up:
+        yield "was_up"
+    elif server.started_during(tally):
+        yield "restarted"
+    # A restart resets the counters, so a zero only counts for errors after it.
+    evicted = replies.number(server.info, "evicted_keys")
+    may_evict = server.info.get("maxmemory_policy") != "noeviction"
+    if evicted and may_evict:
+        yield "evicted"
+    elif server.info.get("evicted_keys") == "0" and (was_up or not may_evict):
+        yield "no_evictions"
+    has_statistics = any(name.startswith("cmdstat_") for name in server.info)
+    if was_up and has_statistics and not replies.calls(server.info, "flushall", "flushdb"):
+        yield "no_flush"
+
+
+def _network(tally: Tally, server: ServerNow) -> Iterator[str]:
+    yield "tls" if server.has_tls else "plain"
+    has_plain_port = server.settings.get("port", "0") != "0"
+    if server.has_tls and server.worker_ages == () and not has_plain_port:
+        yield "tls_unused"
+    if timeout := server.settings.get("timeout"):
+        yield "no_idle_timeout" if timeout == "0" else "idle_timeout"
+    if "bind" in server.settings:
+        addresses = {address.lstrip("-") for address in server.settings["bind"].split()}
+        if not addresses or addresses & {"*", "0.0.0.0"}:  # noqa: S104  only compared
+            yield "binds_all"
+    logged = {place.rpartition(":")[2] for _message, place in tally.examples if ":" in place}
+    if logged and "tcp_port" in server.info:
+        own = {str(server.port), server.info["tcp_port"]}  # they differ behind a published port
+        if logged.isdisjoint(own):
+            yield "other_port"
+        elif len(logged | own) == 1:
+            yield "same_port"
+
+
+def _topology(server: ServerNow) -> Iterator[str]:
+    if role := server.info.get("role"):
+        yield "master" if role == "master" else "replica"
+    if mode := server.info.get("cluster_enabled"):
+        yield "cluster" if mode == "1" else "standalone"
+    release = server.info.get("redis_version", "").split(".")[:2]
+    if all(map(str.isdecimal, release)):
+        yield "new_release" if tuple(map(int, release)) >= (6, 2) else "old_release"
+
+
+def _logins(tally: Tally, server: ServerNow) -> Iterator[str]:
+    """Yield why logins failed, ignoring entries of ACL LOG from before the last error."""
+    age = least_age(tally.last, server.now) or min(server.failed_logins.values(), default=0)
+    for reason, seconds_ago in server.failed_logins.items():
+        if seconds_ago <= age + RETRY_SECONDS:
+            yield reason

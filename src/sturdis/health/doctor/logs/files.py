@@ -1,0 +1,169 @@
+"""Unpacks a log file by its content, whatever its name, and refuses formats that are not logs."""
+
+import bz2
+import gzip
+import lzma
+import re
+import tarfile
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from io import BufferedReader, RawIOBase
+from itertools import chain
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING
+
+import zstandard
+
+from sturdis.errors import UsageError
+from sturdis.health.doctor.logs.text import BLOCK
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import printable
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsRead, WriteableBuffer
+
+MAX_NESTING = 4
+"""Layers of compression and archives. Rotated logs in a .tar.gz have three."""
+
+ZSTD_STEP = 512
+"""Compressed bytes to decode at once. The library has no other limit on the size of its output."""
+
+_REFUSED = {
+    rb"7z\xbc\xaf": "a 7-Zip archive",
+    rb"Rar!\x1a": "a RAR archive",
+    rb"\x04\x22\x4d\x18": "compressed with LZ4",
+    rb"%PDF-": "a PDF document",
+    rb"\x89PNG|\xff\xd8\xff|GIF8[79]a": "an image",
+    rb"LPKSHHRH": "a journal of systemd, which journalctl --file prints",
+    rb"SQLite format 3": "an SQLite database",
+    rb"REDIS\d{4}|VALKEY\d{3}|\*\d+\r\n\$\d+\r\n": "a data file of Redis",
+}
+"""Descriptions of formats, by the pattern of their first bytes."""
+
+_READ_ERRORS = (
+    OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile,
+    tarfile.TarError, NotImplementedError,
+)  # fmt: skip
+
+Unpacked = Iterator[tuple[str, Iterator[bytes]]]
+
+
+def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> Unpacked:
+    """Yield the name and the content of each log in a file. Read each before taking the next.
+
+    Raises:
+        UsageError: `usage`: the file is damaged, encrypted, or in a format that is not read.
+    """
+    rest = _chunks(file, name)
+    head = next(rest, b"")
+    chunks = chain([head], rest)
+    for magic, description in _REFUSED.items():
+        if re.match(magic, head):
+            raise _unreadable(name, f"it is {description}")
+    if depth > MAX_NESTING:
+        raise _unreadable(name, "it has too many archives within archives")
+    with _reading(name):
+        if (decompressed := _decompressed(head, chunks)) is not None:
+            yield from unpack(decompressed, name, depth + 1)
+        elif head.startswith((b"PK\x03\x04", b"PK\x05\x06")):
+            yield from _zip_members(chunks, name, depth + 1)
+        elif head[257:263] in (b"ustar\0", b"ustar "):
+            yield from _tar_members(chunks, name, depth + 1)
+        else:
+            yield name, chunks
+
+
+def _decompressed(head: bytes, chunks: Iterator[bytes]) -> "SupportsRead[bytes] | None":
+    if head.startswith(b"\x1f\x8b"):
+        return gzip.GzipFile(fileobj=_as_file(chunks), mode="rb")
+    if re.match(rb"BZh[1-9]", head):
+        return bz2.BZ2File(_as_file(chunks))
+    if head.startswith((b"\xfd7zXZ", b"\x5d\0\0")):
+        return lzma.LZMAFile(_as_file(chunks))
+    if head.startswith(b"\x28\xb5\x2f\xfd"):
+        return _as_file(_zstd_frames(_as_file(chunks)))
+    return None
+
+
+def _zstd_frames(file: BufferedReader) -> Iterator[bytes]:
+    """Decompress all frames. The library's own reader accepts a truncated file without an error."""
+    pending = b""
+    while pending or file.peek(1):
+        frame = zstandard.ZstdDecompressor().decompressobj()
+        while not frame.eof:
+            compressed, pending = pending or file.read(ZSTD_STEP), b""
+            if not compressed:
+                raise EOFError("the compressed file is truncated")
+            yield frame.decompress(compressed)
+        pending = frame.unused_data
+
+
+def _zip_members(chunks: Iterator[bytes], name: str, depth: int) -> Unpacked:
+    with TemporaryFile() as copy:  # a zip has its index at the end, and a pipe cannot seek
+        copy.writelines(chunks)
+        with zipfile.ZipFile(copy) as archive:
+            if {"[Content_Types].xml", "mimetype"} & set(archive.namelist()):
+                raise _unreadable(name, "it is a spreadsheet or a document; save it as CSV or text")
+            for member in archive.infolist():
+                if member.flag_bits & 1:
+                    raise _unreadable(name, "it is encrypted")
+                if not member.is_dir() and not _is_macos_metadata(member.filename):
+                    with archive.open(member) as file:
+                        yield from unpack(file, f"{name}/{printable(member.filename)}", depth)
+
+
+def _tar_members(chunks: Iterator[bytes], name: str, depth: int) -> Unpacked:
+    with tarfile.open(fileobj=_as_file(chunks), mode="r|") as archive:
+        for member in archive:
+            is_log = member.isfile() and not _is_macos_metadata(member.name)
+            if is_log and (file := archive.extractfile(member)):
+                yield from unpack(file, f"{name}/{printable(member.name)}", depth)
+
+
+def _is_macos_metadata(path: str) -> bool:
+    return path.rpartition("/")[2].startswith(("._", ".DS_Store"))
+
+
+def _chunks(file: "SupportsRead[bytes]", name: str) -> Iterator[bytes]:
+    with _reading(name):
+        yield from iter(partial(file.read, BLOCK), b"")
+
+
+def _as_file(chunks: Iterator[bytes]) -> BufferedReader:
+    return BufferedReader(_ChunkStream(chunks))
+
+
+class _ChunkStream(RawIOBase):
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = filter(None, chunks)
+        self._pending = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        target = memoryview(buffer)
+        pending = self._pending or memoryview(next(self._chunks, b""))
+        size = min(len(target), len(pending))
+        target[:size], self._pending = pending[:size], pending[size:]
+        return size
+
+
+@contextmanager
+def _reading(name: str) -> Iterator[None]:
+    try:
+        yield
+    except _READ_ERRORS as error:
+        raise _unreadable(name, str(error)) from error
+
+
+def _unreadable(name: str, why: str) -> UsageError:
+    return UsageError(
+        "usage",
+        f"{name} cannot be read as a log",
+        why=why,
+        do=f"name a text file, or pipe the log into {sturdis()} doctor --logs -",
+    )

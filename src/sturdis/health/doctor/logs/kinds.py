@@ -1,0 +1,214 @@
+"""The kinds of errors that a log may show, loaded from the files in `table/`.
+
+The order of the table is that of the findings: causes come before their symptoms.
+"""
+
+import re
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+from importlib import resources
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.health.doctor.logs.text import stems
+from sturdis.model.report import Severity
+
+Texts = Mapping[str, Sequence[str]]
+"""Messages, by the source that they come from."""
+
+Origin = Literal["messages", "network", "generic", "codes"]
+
+
+class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An explanation with its advice. `findings` replaces names in braces with commands."""
+
+    why: str = ""
+    do: str = ""
+    """Steps on the server or in the environment. They name no option of a client."""
+    options: Sequence[str] = ()
+    """Settings whose spelling depends on the client, by their names in `options.toml`."""
+    code: str = ""
+    """Steps that need a change of the application's code."""
+
+
+class Cause(Remedy, frozen=True):
+    """One of several possible causes of an error. The facts are those of `evidence.FACTS`."""
+
+    shown_by: Sequence[str] = ()
+    """If one of these facts holds, causes without such support are left out."""
+    ruled_out_by: Sequence[str] = ()
+    """If one of these facts holds, this cause is left out."""
+    only_if_shown: bool = False
+    """Whether this cause is listed only when a fact in `shown_by` holds."""
+
+
+class Kind(Remedy, frozen=True):
+    """One kind of error: its messages, and the explanation and advice common to all its causes."""
+
+    id: str
+    severity: Severity | None = None
+    """None for a harmless message. `what`, if set, is then printed as a note."""
+    what: str = ""
+    causes: Sequence[Cause] = ()
+    """The likeliest first."""
+    causes_of: str = ""
+    """The id of a kind whose causes this one shares."""
+    refusal: str = ""
+    """The error in `server_errors.REFUSALS` that supplies a missing `what` or `do`."""
+    messages: Texts = {}
+    """Messages that only Redis, its clients or BullMQ produce."""
+    network: Texts = {}
+    """Messages of any network client. The address or the stack trace decides whose they are."""
+    generic: Texts = {}
+    """Common phrases, which count only if their line or its stack trace names Redis."""
+    codes: Texts = {}
+    """Error codes, treated like `network`. They count only if the log lacks the full message."""
+    stack: str = ""
+    """Pattern that a `generic` message's stack trace must match, instead of naming Redis."""
+    unless: str = ""
+    """A message is ignored if the text around it matches this pattern."""
+    narrows: str = ""
+    """The id of a broader kind, whose messages are reclassified as this kind if their address or
+    command matches the pattern `where`."""
+    where: str = ""
+    follows: Sequence[str] = ()
+    """Kinds that can cause this one; `connection` stands for all of `CONNECTION`."""
+    echoes: Sequence[str] = ()
+    """Kinds that describe the same error better. This one is left out if the log has any."""
+    only_with: Sequence[str] = ()
+    """This kind is reported only if the log also has one of these; empty means always."""
+    at_start: bool = False
+    """Whether the error keeps a server from starting, so that a later start shows its end."""
+    is_risk: bool = False
+    """Whether the message only warns of future harm, and stops no job by itself."""
+
+
+CONNECTION = (
+    "allowlist", "certificate", "certificate_expired", "certificate_name", "client_certificate",
+    "cluster_nodes", "ipv6", "loopback", "max_clients", "no_password", "not_redis",
+    "protected_mode", "quota", "refused", "reset", "sentinels", "socket_path", "socket_timeout",
+    "tls_mismatch", "unknown_host", "unreachable", "url_as_host", "wrong_password",
+)  # fmt: skip
+"""The kinds that keep a client from having a connection."""
+
+_COMMANDS = (
+    "auth|blmove|brpoplpush|bzpopmin|client|cluster|config|eval|evalsha|hello|info|lmove|lpos|"
+    "multi|script|select|sentinel|setinfo|subscribe|unlink|xadd|xread|xtrim|zpopmin"
+)
+
+GAP = r"[^a-z0-9\n]{1,12}"
+"""Matches the gap between words. Loggers and pasting change quotes, escapes and spaces."""
+
+FIELDS = {
+    "{}": r"[^\n]{0,200}?",
+    "{id}": r"[^\s]{1,200}",
+    "{slot}": r"[0-9]{1,5}",
+    "{n}": r"(?P<value>[0-9]{1,12})(?![0-9])",
+    "{address}": r"""(?P<value>[^\s'",]{1,300}:[0-9]{1,5})(?![0-9])""",
+    "{host}": r"""(?P<value>[^\s'",]{1,300})""",
+    "{name}": r"(?P<value>[^\s:]{1,300}):",
+    "{command}": rf"(?P<value>{_COMMANDS})\b",
+    "{policy}": r"(?P<value>(?:allkeys|volatile|optimistic)-(?:lru|lfu|lrm|ttl|random|volatile))",
+}
+"""Patterns for the placeholders in a message. Only the group `value` is ever printed."""
+
+_PLACES = frozenset({"{address}", "{host}", "{name}"})
+_OPTIONAL_ADDRESS = ("{address}", "network")
+
+_TOKEN = re.compile(r"\{[a-z]*\}|[a-z0-9]+")
+
+
+@dataclass(frozen=True, eq=False)
+class Message:
+    """The text of an error as its source has it; case and punctuation do not matter."""
+
+    text: str
+    kind: Kind
+    origin: Origin
+    source: str
+
+    @cached_property
+    def tokens(self) -> Sequence[str]:
+        """Its words and fields, in lower case."""
+        return _TOKEN.findall(self.text.lower())
+
+    @cached_property
+    def words(self) -> frozenset[bytes]:
+        """Its words, without its fields."""
+        return frozenset(token.encode() for token in self.tokens if token not in FIELDS)
+
+    @cached_property
+    def stems(self) -> frozenset[bytes]:
+        """The message's words without hex digits. Log blocks that lack one are not searched."""
+        return frozenset(stems(b" ".join(self.words)).split())
+
+    @cached_property
+    def has_place(self) -> bool:
+        """Whether the message has a placeholder for an address or a host."""
+        return not _PLACES.isdisjoint(self.tokens)
+
+    @cached_property
+    def pattern(self) -> re.Pattern[bytes]:
+        """Matches the message in lower-case text. It starts with a literal, for speed."""
+        first, *rest = self.tokens
+        parts = [first, rf"(?<![a-z0-9]{first})"]
+        for token in rest:
+            if token in _PLACES:
+                parts.append(rf"""[ \t]+["']?{FIELDS[token]}""")  # a gap would eat the :: of ::1
+            else:
+                parts.append(FIELDS[token] if token == "{}" else GAP + FIELDS.get(token, token))  # noqa: S105  no secret
+        # ioredis has `connect ETIMEDOUT` without an address, and any command may be unknown.
+        if self.tokens[-1] == "{command}" or (self.tokens[-1], self.origin) == _OPTIONAL_ADDRESS:
+            parts[-1] = f"(?:{parts[-1]})?"
+        return re.compile("".join(parts).encode())
+
+    def shown(self, value: str) -> str:
+        """Return the message with `value` in its placeholder, or an ellipsis if that is empty."""
+        if not value:
+            return re.sub(r"\{[a-z]*\}", "…", re.sub(r" \{[a-z]+\}$", "", self.text))
+        filled, count = re.subn(
+            r"\{[a-z]+\}", lambda _: value, self.text.replace("{}", "…").replace("{slot}", "…")
+        )
+        return filled if count else f"{filled} ({value})"
+
+
+@cache
+def load() -> Mapping[str, Kind]:
+    """Return all kinds by their id, in the order of the table."""
+    files = sorted((resources.files(__package__) / "table").iterdir(), key=lambda file: file.name)
+    rows = [row for file in files for row in tomllib.loads(file.read_text("utf-8"))["kind"]]
+    table = {kind.id: kind for kind in msgspec.convert(rows, list[Kind])}
+    return {
+        name: msgspec.structs.replace(kind, causes=table[kind.causes_of or name].causes)
+        for name, kind in table.items()
+    }
+
+
+@cache
+def messages() -> Sequence[Message]:
+    """Return the messages of all kinds."""
+    return tuple(message for kind in load().values() for message in _of_kind(kind))
+
+
+def _of_kind(kind: Kind) -> Iterator[Message]:
+    origins: Mapping[Origin, Texts] = {
+        "messages": kind.messages,
+        "network": kind.network,
+        "generic": kind.generic,
+        "codes": kind.codes,
+    }
+    for origin, by_source in origins.items():
+        for source, texts in by_source.items():
+            yield from (Message(text, kind, origin, source) for text in texts)
+
+
+def narrowed(kind: Kind, value: str) -> Kind:
+    """Return the kind that a message of `kind` has with this address or command."""
+    for narrower in load().values():
+        if narrower.narrows == kind.id and re.search(narrower.where, value):
+            return narrower
+    return kind

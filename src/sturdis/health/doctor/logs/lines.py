@@ -1,0 +1,159 @@
+"""Log lines and their tallies: where and when an error occurred, and which process logged it."""
+
+import re
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from sturdis.health.doctor.logs import owners
+from sturdis.health.doctor.logs.times import Time, time_of
+
+if TYPE_CHECKING:
+    from sturdis.health.doctor.logs.kinds import Message
+
+FULLY_TIMED, TIMED_EVERY = 300, 1009
+"""For speed, timestamps are parsed only for an error's first `FULLY_TIMED` lines, then one in
+`TIMED_EVERY`, and the last. A line with a new prefix is parsed too, since it may come from
+another process."""
+
+MAX_PROCESSES = 50
+
+_ROTATION = re.compile(r"(?<![a-z])(?:std)?(?:error|err|out)(?![a-z])|\.log.*|\W\d{4}-?\d\d-?\d\d")
+
+Process = tuple[str, bytes]
+"""Identifies the writer of a line: `Log.family`, and the prefix that Compose or kubectl adds."""
+
+
+@dataclass(eq=False)
+class Log:
+    """One log file, or one member of an archive."""
+
+    name: str
+    unit: str = "line"
+    """How positions are counted: `line`, or `entry` in a JSON document."""
+    positions: list[int] = field(default_factory=list)
+    """For each scanned line, its position in the file; empty if the file was not converted."""
+    is_unconverted: bool = False
+    """Whether the log is JSON, CSV or newest first, but too large or malformed to convert to
+    chronological lines."""
+    has_binary: bool = False
+    lines: int = 0
+
+    @cached_property
+    def family(self) -> str:
+        """The part of the name that `api-error.log`, `api-out.log` and their rotations share."""
+        return _ROTATION.sub("", self.name)
+
+
+@dataclass(slots=True)
+class Line:
+    """A line in lower case, split where a message begins. It may hold secrets: never print it."""
+
+    log: Log
+    number: int
+    before: bytes = field(repr=False)
+    after: bytes = field(repr=False)
+    following: bytes = field(default=b"", repr=False)
+    """The next few kilobytes of the log."""
+
+    @property
+    def time(self) -> Time | None:
+        """Its timestamp; None if it has none."""
+        return time_of(self.before.removeprefix(self.process[1]).lstrip(b" |"), self.after)
+
+    @property
+    def process(self) -> Process:
+        """The process that wrote it."""
+        return self.log.family, owners.prefix_of(self.before)
+
+    @property
+    def latest_time(self) -> Time | None:
+        """Its timestamp, or else that of the next line of its process, as an upper bound.
+
+        BullMQ prints errors with console.error, so they often lack the time that other lines have.
+        """
+        if time := self.time:
+            return time
+        for content in self.following.split(b"\n")[:-1]:
+            line = Line(self.log, 0, content, b"")
+            is_entry = line.process == self.process and not owners.is_continuation(content)
+            if is_entry and (time := line.time):
+                return time
+        return None
+
+    def is_after(self, other: "Line") -> bool:
+        """Return whether this line is known to follow `other`, by time or else by line number."""
+        if seconds := self.seconds_since(other):
+            return seconds > 0
+        return self.log is other.log and not self.log.is_unconverted and self.number > other.number
+
+    def seconds_since(self, other: "Line") -> float | None:
+        """Return the time from `other` to this line; None if their times cannot be compared."""
+        time = self.time
+        return time.since(other.time) if time else None
+
+    def position(self, *, with_name: bool) -> str:
+        """Return the line's position in the original file, such as `line 7 of worker.log`."""
+        number = self.log.positions[self.number - 1] if self.log.positions else self.number
+        return f"{self.log.unit} {number}" + (f" of {self.log.name}" if with_name else "")
+
+
+class Tally:
+    """The occurrences of one error. Call `settle` at the end of each log."""
+
+    def __init__(self, line: Line) -> None:
+        self.count = 1
+        self.first = self.last = line
+        self.last_by_process = {line.process: line}
+        self.longest_pause = 0.0
+        """Most seconds between successive occurrences in a process; 0 if unknown."""
+        self.examples: dict[tuple[Message, str], None] = {}
+        """Messages of the table, each with its address or number masked for printing."""
+        self._added = line
+        self._beginnings: set[bytes] = set()
+
+    def add(self, line: Line) -> None:
+        """Count a line, unless it was just counted."""
+        if line.number == self._added.number and line.log is self._added.log:
+            return
+        self.count += 1
+        self._added = line
+        beginning = line.before[:12]
+        if beginning not in self._beginnings and len(self._beginnings) < FULLY_TIMED:
+            self._beginnings.add(beginning)
+            self.settle()
+        elif self.count <= FULLY_TIMED or self.count % TIMED_EVERY == 0:
+            self.settle()
+
+    def settle(self) -> None:
+        """Update the first and last occurrence with the line that was added last."""
+        line = self._added
+        if self.first.is_after(line):
+            self.first = line
+        if not self.last.is_after(line):
+            self.last = line
+        previous = self.last_by_process.get(line.process, line)
+        pause = line.seconds_since(previous) or 0
+        self.longest_pause = max(self.longest_pause, abs(pause))
+        if pause >= 0 and len(self.last_by_process) < MAX_PROCESSES:
+            self.last_by_process[line.process] = line
+
+    def occurrences(self, *, with_names: bool) -> str:
+        """Return the count, and the time and position of the first and last occurrence."""
+
+        def describe(line: Line) -> str:
+            time, position = line.time, line.position(with_name=with_names)
+            return f"at {time.text} ({position})" if time else f"in {position}"
+
+        if self.count == 1:
+            return f"once, {describe(self.first)}"
+        return f"{self.count:,} times, first {describe(self.first)}, last {describe(self.last)}"
+
+
+def count(tallies: dict[str, Tally], key: str, line: Line) -> Tally:
+    """Count a line under a key, and return that tally."""
+    if key in tallies:
+        tallies[key].add(line)
+    else:
+        tallies[key] = Tally(line)
+    return tallies[key]

@@ -1,0 +1,106 @@
+"""Reads logs, and compares their errors with the server if one is named."""
+
+import time
+from collections.abc import Iterable, Sequence
+from io import BufferedReader
+
+from msgspec.structs import replace
+
+from sturdis.access.reach.server import locate
+from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
+from sturdis.health.doctor.diagnosis import Diagnoses, accept, ranked
+from sturdis.health.doctor.logs import files, findings, observe
+from sturdis.health.doctor.logs.scan import scan_all
+from sturdis.model import ignore as ignoring
+from sturdis.model.address import TARGET_VARIABLE
+from sturdis.model.facts import Unseen
+from sturdis.model.spec import Spec
+from sturdis.model.target import TYPED, ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.text.invocation import sturdis
+
+NO_TARGET = ("target.none", "target.ambiguous")
+
+
+def examine(
+    logs: Iterable[tuple[str, BufferedReader]],
+    title: str,
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    store: str | None = None,
+    ignore: Sequence[str] = (),
+    expect: Sequence[str] = (),
+) -> Diagnoses:
+    """Return the problems in logs, with those of the server if there is one.
+
+    Args:
+        logs: The name and the open file of each log. It may be compressed, or an archive.
+        title: The name of all of them in the result.
+        target: As for `doctor`. It need not answer: the log may be that of its failed start.
+        spec: As for `doctor`.
+        store: As for `doctor`, which then needs a server.
+        ignore: As for `doctor`.
+        expect: As for `doctor`.
+
+    Raises:
+        UsageError: `usage`: the log cannot be read; or an address or a rule is invalid.
+    """
+    rules = ignoring.parse(ignore).plus(spec.ignore if spec else ())
+    place, has_target = None, True
+    if not isinstance(target, ClusterRequest):
+        try:
+            place = _named_place(locate(target, reads_only=True))
+        except TargetError as error:
+            if error.code not in NO_TARGET or store is not None:
+                raise
+            has_target = False
+    scan = scan_all((log for name, file in logs for log in files.unpack(file, name)), place)
+    if not has_target:
+        return accept(_without_server(findings.judge(title, scan, now=time.time())), rules)
+    from sturdis.health.doctor.run import doctor
+
+    try:
+        of_server = accept(doctor(target, spec, store=store, expect=expect), rules)
+    except (TargetError, AccessError, ClusterError) as error:
+        alone = findings.judge(title, scan, now=time.time())
+        return accept(replace(alone, unseen=(*alone.unseen, _not_examined(error))), rules)
+    is_named = place is not None or isinstance(target, ClusterRequest)
+    server = observe.server_now(target, spec, of_server) if is_named else None
+    # The rules apply before the merge, so accepting a server's finding does not hide the log's.
+    of_log = accept(findings.judge(title, scan, server, time.time()), rules)
+    return _combined(of_log, of_server, is_named=is_named)
+
+
+def _named_place(located: ResolvedTarget) -> tuple[str, int] | None:
+    """Return host and port; None if nobody named the server, which is then no evidence."""
+    is_named = located.origin in (TYPED, TARGET_VARIABLE)
+    return (located.address.host.lower(), located.address.port) if is_named else None
+
+
+def _without_server(of_log: Diagnoses) -> Diagnoses:
+    again = f"{sturdis()} doctor ADDRESS --logs FILE    also examines the server and its queues"
+    notes = (f"{of_log.notes[0]}; no server was examined", *of_log.notes[1:])
+    return replace(of_log, notes=notes, next_steps=(again,))
+
+
+def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Diagnoses:
+    if is_named:
+        found, notes = findings.merged(of_log.found, of_server.found), []
+    else:
+        found = ranked((*of_log.found, *of_server.found))
+        notes = ["the log was not compared with this server; name its address if it is the log's"]
+    return replace(
+        of_server,
+        target=f"{of_server.target}, and {of_log.target}",
+        found=found,
+        accepted=(*of_log.accepted, *of_server.accepted),
+        accepted_unseen=(*of_log.accepted_unseen, *of_server.accepted_unseen),
+        unseen=(*of_log.unseen, *of_server.unseen),
+        notes=(*of_log.notes, *notes, *of_server.notes),
+        other_errors=of_log.other_errors,
+        next_steps=[step for step in of_server.next_steps if "--logs" not in step],
+    )
+
+
+def _not_examined(error: SturdisError) -> Unseen:
+    return Unseen(f"the server was not examined: {error.what}: {error.why}", ("server",))

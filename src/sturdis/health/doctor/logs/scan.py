@@ -1,0 +1,414 @@
+"""Counts the errors in logs, in one pass and in bounded memory.
+
+Python's `re` would try each of some hundred patterns at each byte. So the words of a block are
+looked up first, and only the messages whose words are all there are searched for.
+"""
+
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache, lru_cache
+
+from sturdis.health.doctor import clients
+from sturdis.health.doctor.logs import consoles, kinds, owners, text, unlisted
+from sturdis.health.doctor.logs.kinds import Message
+from sturdis.health.doctor.logs.lines import Line, Log, Process, Tally, count
+from sturdis.health.doctor.logs.text import AHEAD, Block
+
+MAX_EXAMPLES = 3
+"""Distinct messages to keep of each kind."""
+
+MAX_UNKNOWN, MAX_SIGNATURES = 5, 500
+"""Distinct unknown Redis errors, and distinct other errors, to keep. The rest is counted as one."""
+
+MAX_GROUPED = 5_000
+"""Application errors to group per log. Signatures are slow, so the rest is only counted."""
+
+TAIL_BLOCKS = 3
+"""Blocks at the end of each log that are searched for signs of recovery."""
+
+NEARBY = 80
+"""Bytes on each side of a match to search for `Kind.unless`, a pattern that rules the match out."""
+
+_UNKNOWN_BY_STEM = {
+    text.stems(word).strip(): label for word, label in owners.UNKNOWN_ERRORS.items()
+}
+
+_HINTS_BY_STEMS = {
+    frozenset(text.stems(words).split()): hint for words, hint in unlisted.HINTS.items()
+}
+
+_COMPLETED = re.compile(
+    rb"\bjob\b.{0,60}\b(?:completed|finished|succeeded|processed|done)\b"
+    rb"|\b(?:completed|finished|processed) (?:job|execution)\b"
+)
+_CONNECTED = re.compile(
+    rb"\b(?:re)?connected to (?:redis|valkey)|recovered redis connection|\b(?:redis|valkey)\W+"
+    rb"(?:client |connection )?(?:is )?"
+    rb"(?:(?:re)?connected|ready\b(?! to accept)|established|restored)"
+)
+_NEGATION = re.compile(rb"\b(?:not?|never|false|cron|until|before|waiting)\b|err|fail|n't|ed\W+0\b")
+
+
+@dataclass
+class Ending:
+    """Signs of life in the last part of a process's log. None means that there is no such line."""
+
+    timed: Line | None = None
+    """The latest line with a timestamp."""
+    connected: Line | None = None
+    """The latest line that reports a connection to Redis."""
+    completed: Line | None = None
+    """The latest line that reports a completed job."""
+    completions: list[Line] = field(default_factory=list)
+
+    def completed_between(self, first: Line, last: Line) -> bool:
+        """Return whether a job completed between two lines."""
+        return any(last.is_after(line) and line.is_after(first) for line in self.completions)
+
+
+@dataclass
+class Scan:
+    """The errors in some logs. An empty key holds those beyond the limit of distinct errors."""
+
+    logs: list[Log] = field(default_factory=list)
+    certain: dict[str, Tally] = field(default_factory=dict)
+    """Known errors that are certainly about Redis or BullMQ, by the id of their kind.
+
+    The known kinds are listed in "the table": the TOML files in `health/doctor/logs/table/`.
+    """
+    unowned: dict[str, Tally] = field(default_factory=dict)
+    """Network errors that name no service, by the id of their kind."""
+    unknown: dict[str, Tally] = field(default_factory=dict)
+    """Redis errors that the table lacks, by their first words."""
+    of_bullmq: dict[str, Tally] = field(default_factory=dict)
+    """Errors thrown by BullMQ or Bull that the table lacks, by signature."""
+    of_application: dict[str, Tally] = field(default_factory=dict)
+    """All remaining errors, by signature."""
+    has_others: bool = False
+    """Whether some network errors belong to another service."""
+    endings: dict[Process, Ending] = field(default_factory=dict)
+    clients: dict[Process, set[str]] = field(default_factory=dict)
+    """The Redis clients that each process names at the start or the end of its log."""
+
+    @property
+    def lines(self) -> int:
+        """The number of lines in all logs."""
+        return sum(log.lines for log in self.logs)
+
+    @property
+    def has_several_logs(self) -> bool:
+        """Whether a line number needs the name of its log."""
+        return len(self.logs) > 1
+
+
+def scan(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> Scan:
+    """Return the errors in one log; see `scan_all`."""
+    return scan_all([("the log", chunks)], target)
+
+
+def scan_all(
+    logs: Iterable[tuple[str, Iterable[bytes]]], target: tuple[str, int] | None = None
+) -> Scan:
+    """Return the errors in named logs. Those at the host and port `target` are about Redis."""
+    scanner = _Scanner(target)
+    for name, content in logs:
+        scanner.read(*consoles.normalize(name, content))
+    return scanner.result()
+
+
+@lru_cache(maxsize=256)
+def _kind_id(base: str, value: str) -> str:
+    return kinds.narrowed(kinds.load()[base], value).id
+
+
+@cache
+def _index() -> tuple[Mapping[bytes, list[Message]], frozenset[bytes]]:
+    """Return the messages by their longest stem, and the stems of all messages."""
+    by_stem: dict[bytes, list[Message]] = {}
+    for message in kinds.messages():
+        by_stem.setdefault(max(sorted(message.stems), key=len), []).append(message)
+    return by_stem, frozenset(_UNKNOWN_BY_STEM).union(
+        *_HINTS_BY_STEMS, *(message.stems for message in kinds.messages())
+    )
+
+
+class _Scanner:
+    def __init__(self, target: tuple[str, int] | None) -> None:
+        self._target = target
+        self._result = Scan()
+        self._codes = Scan()
+        self._counted: dict[str, int] = {}
+        """The last line in which each kind was counted; a line may have several of its messages."""
+        self._certain: set[str] = set()
+        """The kinds that have a message which is certainly of Redis."""
+        self._repeats: dict[tuple[Message, bytes], Tally] = {}
+        """The tally for each matched text that needs no context. An outage repeats few texts."""
+        self._foreign_until = 0
+        """The last line of the latest error of another service, with its properties."""
+        self._grouped = 0
+        self._by_stem, self._vocabulary = _index()
+
+    def read(self, log: Log, chunks: Iterable[bytes]) -> None:
+        result = self._result
+        result.logs.append(log)
+        self._counted.clear()
+        self._grouped = self._foreign_until = 0
+        tail: deque[tuple[int, bytes]] = deque(maxlen=TAIL_BLOCKS)
+        for block in text.blocks(chunks):
+            self._read_block(log, block)
+            if not tail:
+                self._note_clients(log, block.text)
+            tail.append((block.line, block.text[: block.end]))
+        for first_number, content in tail:
+            self._note_clients(log, content)
+            self._note_endings(log, first_number, content)
+        for tallies in (
+            result.certain, result.unowned, result.unknown, result.of_bullmq,
+            result.of_application, self._codes.certain, self._codes.unowned,
+        ):  # fmt: skip
+            for tally in tallies.values():
+                tally.settle()
+
+    def _read_block(self, log: Log, block: Block) -> None:
+        stems = text.stems(block.text)
+        words = self._vocabulary.intersection(stems.split())
+        explained: set[int] = set()  # the offsets at which those lines end
+        for line, match, message in _in_lines(log, block, self._matches(block, words)):
+            if message and self._count(block, line, match, message) and not message.kind.only_with:
+                explained.add(block.text.find(b"\n", match.start()))
+        labels = [label for stem, label in _UNKNOWN_BY_STEM.items() if stem in words]
+        for line, match, _none in _in_lines(log, block, _unexplained(block, labels, explained)):
+            explained.add(block.text.find(b"\n", match.start()))
+            self._count_unknown(line, line.after[len(match[0]) :])
+        hints = [hint for stem, hint in unlisted.CLASS_HINTS.items() if stem in stems]
+        hints += [hint for needed, hint in _HINTS_BY_STEMS.items() if needed <= words]
+        if block.is_binary:
+            log.has_binary = True
+        elif candidates := _unexplained(block, hints, explained):
+            self._read_unlisted(log, block, candidates, explained)
+        log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
+
+    def _read_unlisted(
+        self, log: Log, block: Block, candidates: list["_Match"], explained: set[int]
+    ) -> None:
+        raw_lines = (block.behind + block.raw).split(b"\n")
+        first_number = block.line - block.behind.count(b"\n")
+        for line, match, _none in _in_lines(log, block, candidates):
+            index = line.number - first_number
+            error = unlisted.error_in(raw_lines[index])
+            if error is None:
+                continue
+            if unlisted.is_heading(error) and _introduces(block, line, match.start(), explained):
+                continue
+            if self._grouped >= MAX_GROUPED and b"bull" not in line.after + line.following:
+                count(self._result.of_application, "", line)
+                continue
+            following = raw_lines[index + 1 : index + unlisted.MAX_TRACE_LINES]
+            error = "\n".join((error, *unlisted.details(raw_lines[index], following)))
+            self._count_unlisted(line, error, raw_lines[max(0, index - 4) : index])
+
+    def _count_unlisted(self, line: Line, error: str, preceding: list[bytes]) -> None:
+        thrower = unlisted.thrower(error, preceding)
+        headline = error.partition("\n")[0].lower().encode(errors="replace")
+        if thrower == "bullmq":
+            count(self._result.certain, "thrown", line)
+            tallies, key = self._result.of_bullmq, unlisted.masked_signature(error)
+        elif thrower == "client" or owners.of_error(headline, "") == "redis":
+            self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
+            return
+        else:
+            self._grouped += 1
+            tallies = self._result.of_application
+            key = unlisted.masked_signature(error) if self._grouped <= MAX_GROUPED else ""
+        count(tallies, key if key in tallies or len(tallies) < MAX_SIGNATURES else "", line)
+
+    def _note_clients(self, log: Log, content: bytes) -> None:
+        for prefix, lines in _by_prefix(content).items():
+            names = clients.named_in(b"\n".join(lines.values()))
+            self._result.clients.setdefault((log.family, prefix), set()).update(names)
+
+    def _note_endings(self, log: Log, first_number: int, content: bytes) -> None:
+        for prefix, contents in _by_prefix(content).items():
+            ending = self._result.endings.setdefault((log.family, prefix), Ending())
+            lines = [
+                Line(log, first_number + index, entry[:AHEAD], b"")
+                for index, entry in reversed(contents.items())
+                if not owners.is_continuation(entry)
+            ]
+            completions = _reporting(_COMPLETED, lines)
+            ending.completions += completions
+            ending.completed = _latest(ending.completed, completions)
+            ending.connected = _latest(ending.connected, _reporting(_CONNECTED, lines))
+            ending.timed = _latest(ending.timed, (line for line in lines if line.time))
+
+    def _matches(self, block: Block, words: frozenset[bytes]) -> Iterator["_Match"]:
+        for word in sorted(words):
+            for message in self._by_stem.get(word, ()):
+                is_needless = message.origin == "codes" and message.kind.id in self._certain
+                if message.stems <= words and not is_needless:
+                    yield from ((match, message) for match in message.pattern.finditer(block.text))
+
+    def _count(self, block: Block, line: Line, match: re.Match[bytes], message: Message) -> bool:
+        """Count a message if it is or may be about Redis, and return whether it was counted."""
+        kind, is_code = message.kind, message.origin == "codes"
+        if self._counted.get(kind.id) == line.number:
+            return True
+        if tally := self._repeats.get((message, match[0])):
+            self._counted[kind.id] = line.number
+            tally.add(line)
+            return True
+        if kind.unless:
+            nearby = line.before[-NEARBY:] + line.after[: len(match[0]) + NEARBY]
+            if re.search(kind.unless.encode(), nearby):
+                return False
+        value = (match[1] or b"").decode(errors="replace") if match.re.groups else ""
+        owner, value = self._owner(block, line, match, message, value)
+        if owner in (None, "other"):
+            self._result.has_others |= owner == "other"
+            return False
+        if not is_code:
+            self._counted[kind.id] = line.number
+            if owner == "redis":
+                self._certain.add(kind.id)
+        into = self._codes if is_code else self._result
+        tallies = into.certain if owner == "redis" else into.unowned
+        tally = count(tallies, _kind_id(kind.id, value), line)
+        if len(tally.examples) < MAX_EXAMPLES:
+            is_place = value and (message.has_place or is_code)
+            tally.examples[message, owners.shown_place(value) if is_place else value] = None
+        if len(self._repeats) < MAX_SIGNATURES and self._needs_no_context(message, match, value):
+            self._repeats[message, match[0]] = tally
+        return True
+
+    def _needs_no_context(self, message: Message, match: re.Match[bytes], place: str) -> bool:
+        """Return whether the matched text alone shows that an error is about Redis."""
+        if message.kind.unless:
+            return False
+        has_own_place = message.has_place and bool(match[1])
+        is_at_redis = has_own_place and owners.of_place(place, self._target) == "redis"
+        return is_at_redis or message.origin == "messages"
+
+    def _owner(
+        self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
+    ) -> tuple[owners.Owner | None, str]:
+        """Return whose error a message is (None if it is no error), and its address or value."""
+        if message.origin == "messages":
+            return "redis", value
+        place = value.rstrip(".:)]}\\") if message.has_place else ""
+        if place and (owner := owners.of_place(place, self._target)) != "unknown":
+            return owner, place
+        if not owners.is_error(line.before, line.after):
+            return None, value
+        error = owners.record(line.before + line.after, line.following)
+        if message.origin == "generic":
+            stack = message.kind.stack.encode()
+            is_ours = re.search(stack, error) if stack else owners.of_error(error, "") == "redis"
+            return "redis" if is_ours else None, value
+        if not place and (message.has_place or message.origin == "codes"):
+            place = owners.place_in(error)
+        owner = owners.of_place(place, self._target)
+        if owner == "unknown":
+            owner = owners.of_error(error, place)
+        if owner == "unknown" and message.origin == "codes" and line.number <= self._foreign_until:
+            return "other", place
+        if owner == "unknown":
+            start = match.start() - len(line.before)
+            preceding = block.text[max(0, start - AHEAD) : start] or text.plain(block.behind)
+            owner = owners.of_neighbours(error, preceding, line.following)
+        if owner == "other":
+            self._foreign_until = line.number + error.count(b"\n")
+        return owner, place
+
+    def _count_unknown(self, line: Line, error: bytes) -> None:
+        unknown = self._result.unknown
+        gist = owners.gist(error)
+        count(unknown, gist if gist in unknown or len(unknown) < MAX_UNKNOWN else "", line)
+
+    def result(self) -> Scan:
+        """Return the scan, without tallies that repeat a kind of error on weaker evidence.
+
+        Errors known to be about Redis displace those that name no service. Within either group,
+        full messages displace bare error codes.
+        """
+        result, codes = self._result, self._codes
+        result.certain |= _without(codes.certain, result.certain)
+        result.unowned |= _without(codes.unowned, result.unowned)
+        result.unowned = _without(result.unowned, result.certain)
+        return result
+
+
+_Match = tuple[re.Match[bytes], Message | None]
+
+
+def _unexplained(
+    block: Block, patterns: Iterable[re.Pattern[bytes]], explained: set[int]
+) -> list[_Match]:
+    """Return one match for each line whose end offset is not in `explained`."""
+    by_line: dict[int, _Match] = {}
+    for pattern in patterns:
+        for match in pattern.finditer(block.text):
+            end = block.text.find(b"\n", match.start())
+            if end not in explained and match.start() < block.end:
+                by_line.setdefault(end, (match, None))
+    return list(by_line.values())
+
+
+def _introduces(block: Block, line: Line, offset: int, explained: set[int]) -> bool:
+    """Return whether an already recognized error is in a line's stack trace, or right after it."""
+    end = block.text.find(b"\n", offset)
+    for _line in range(owners.record(line.before, line.following).count(b"\n") + 1):
+        if end < 0:
+            return False
+        end = block.text.find(b"\n", end + 1)
+        if end in explained or end >= block.end:  # the next block reports the error itself
+            return True
+    return False
+
+
+def _in_lines(
+    log: Log, block: Block, matches: Iterable[_Match]
+) -> Iterator[tuple[Line, re.Match[bytes], Message | None]]:
+    """Yield the matches that begin in the block, in order; at the same offset, the longer first."""
+    content, number, previous = block.text, block.line, 0
+    for match, message in sorted(matches, key=lambda pair: (pair[0].start(), -pair[0].end())):
+        offset = match.start()
+        if offset >= block.end:
+            return
+        number += content.count(b"\n", previous, offset)
+        previous = offset
+        earliest = offset - AHEAD if offset > AHEAD else 0
+        start = content.rfind(b"\n", earliest, offset) + 1 or earliest
+        end = content.find(b"\n", offset, offset + AHEAD)
+        if end < 0:
+            end = offset + AHEAD
+        after, following = content[offset:end], content[end + 1 : offset + AHEAD]
+        yield Line(log, number, content[start:offset], after, following), match, message
+
+
+def _by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
+    """Return the lines of each process, by their index in the text."""
+    groups: dict[bytes, dict[int, bytes]] = {}
+    for index, line in enumerate(content.split(b"\n")):
+        groups.setdefault(owners.prefix_of(line), {})[index] = line
+    return groups
+
+
+def _reporting(success: re.Pattern[bytes], lines: Iterable[Line]) -> list[Line]:
+    return [
+        line for line in lines if success.search(line.before) and not _NEGATION.search(line.before)
+    ]
+
+
+def _latest(known: Line | None, newest_first: Iterable[Line]) -> Line | None:
+    line = next(iter(newest_first), None)
+    return known if line is None or (known and known.is_after(line)) else line
+
+
+def _without(tallies: Mapping[str, Tally], better: Mapping[str, Tally]) -> dict[str, Tally]:
+    def family(name: str) -> str:
+        return kinds.load()[name].narrows or name
+
+    taken = set(map(family, better))
+    return {name: tally for name, tally in tallies.items() if family(name) not in taken}

@@ -1,0 +1,114 @@
+"""Splits a log into blocks of bounded size, and normalizes their text for searching."""
+
+import codecs
+import re
+import string
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from msgspec import Struct
+
+BLOCK = 64 * 1024
+"""Maximum number of bytes searched at once. A longer line is searched in pieces."""
+
+AHEAD = 4096
+"""Bytes of the next block that are appended, so that a stack trace or a cut line is complete."""
+
+MAX_CONTROL_SHARE = 0.04
+"""Share of control characters above which a block is not text. Compressed data has about 0.09."""
+
+_CONTROLS = bytes([*range(1, 7), *range(14, 27), *range(28, 32), 127])
+_NORMALIZED = bytes(1 if byte in _CONTROLS else byte for byte in bytes(range(256)).lower())
+"""Maps letters to lower case and control characters to 0x01, so that one pass does both."""
+
+_COLOUR = re.compile(rb"\[[0-9;]{1,24}m")
+"""An ANSI colour code without its ESC byte, which pasting drops and JSON escapes."""
+_ESCAPE = re.compile(rb"\\(?:[nrt]|u[0-9a-f]{4}|x[0-9a-f]{2}|033)")
+_ENTITY = re.compile(rb"&(?:#x?[0-9a-f]{2,4}|quot|apos|gt|lt|nbsp);")
+
+
+class Block(Struct, frozen=True):
+    """A part of a log, in lower case and without colours and escapes."""
+
+    text: bytes
+    end: int
+    """Where the next block begins in `text`."""
+    line: int
+    """The number of its first line."""
+    breaks: int
+    """The number of line breaks before `end`."""
+    raw: bytes
+    """The same lines as `text`, as the log has them."""
+    behind: bytes
+    """The end of the previous block, as the log has it."""
+
+    @property
+    def is_binary(self) -> bool:
+        """Whether some of it is not text, such as gzip data appended to a plain log."""
+        if b"\x01" in self.text:
+            is_dense = self.text.count(b"\x01") > MAX_CONTROL_SHARE * len(self.text)
+            if is_dense or re.search(rb"\x1f\x8b\x08|PK\x03\x04|\xfd7zXZ|1AY&SY", self.raw):
+                return True
+        if self.raw.isascii():
+            return False
+        return 3 * self.raw.decode(errors="replace").count("\ufffd") > len(self.raw)
+
+
+def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
+    """Yield a log in blocks that end at a line break, unless a line is longer than a block."""
+    pending, behind, line = bytearray(), b"", 1
+    for chunk in chunks:
+        pending += chunk
+        while len(pending) >= BLOCK + AHEAD:
+            cut = pending.rfind(b"\n", 0, BLOCK) + 1 or pending.rfind(b" ", 0, BLOCK) + 1 or BLOCK
+            raw = bytes(pending[: cut + AHEAD])
+            del pending[:cut]
+            body = plain(raw[:cut])
+            breaks = body.count(b"\n")
+            yield Block(body + plain(raw[cut:]), len(body), line, breaks, raw, behind)
+            behind = raw[max(0, cut - AHEAD) : cut]
+            line += breaks
+    body = plain(bytes(pending))
+    if body.strip() or line > 1:
+        yield Block(body, len(body), line, body.count(b"\n"), bytes(pending), behind)
+
+
+def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Convert a log to UTF-8 with line feeds. PowerShell's `>` and `>>` write UTF-16."""
+    first = next(chunks, b"").removeprefix(codecs.BOM_UTF8)
+    chunks = chain([first], chunks)
+    # Text that was appended to a UTF-16 file in another encoding must not be decoded with it.
+    if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        if re.search(rb"[ -~]{40}", first):
+            next(chunks)
+            chunks = chain([first[2:]], chunks)
+        else:
+            chunks = (part.encode() for part in codecs.iterdecode(chunks, "utf-16", "replace"))
+    for chunk in chunks:
+        # Without its NULs, unmarked UTF-16 is ASCII. logrotate's copytruncate leaves NULs too.
+        stripped = chunk.replace(b"\0", b"")
+        yield stripped if b"\n" in first or b"\n" in chunk else stripped.replace(b"\r", b"\n")
+
+
+def plain(raw: bytes) -> bytes:
+    """Return text in lower case, with spaces for colour codes, escapes and HTML entities."""
+    text = raw.translate(_NORMALIZED)
+    if b"[" in text:
+        text = _COLOUR.sub(b" ", text)
+    if b"\\" in text:
+        text = _ESCAPE.sub(b" ", text)
+    return _ENTITY.sub(b" ", text) if b"&" in text else text
+
+
+_KEPT = (string.ascii_lowercase + "\n").encode()
+_SPACED = bytes(byte if byte in _KEPT else ord(" ") for byte in range(256))
+_HEX_DIGITS = b"0123456789abcdef"
+
+
+def stems(lowered: bytes) -> bytes:
+    """Return the words of a text between spaces, without hex digits: `connect` becomes `onnt`.
+
+    Without times, numbers and ids, most lines of a log are equal, and only one of them is kept.
+    """
+    lines = set(lowered.translate(_SPACED, _HEX_DIGITS).split(b"\n"))
+    return b" %s " % b" ".join(lines)

@@ -1,0 +1,144 @@
+"""Decides whether an error is over, from later lines, the server's uptime and its workers.
+
+Age alone proves nothing: a process that gave up, or a log that was saved long ago, is silent too.
+"""
+
+from sturdis.health.doctor.logs.confirm import ServerNow
+from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
+from sturdis.health.doctor.logs.lines import MAX_PROCESSES, Line, Tally
+from sturdis.health.doctor.logs.scan import Ending, Scan
+from sturdis.text.units import lasting
+
+OUTAGES = frozenset({
+    "refused", "loopback", "unknown_host", "ipv6", "unreachable", "no_reason", "socket_path",
+    "sentinels", "cluster_nodes", "loading", "gave_up", "offline",
+})  # fmt: skip
+"""Kinds that a stopped server causes, and that a new connection ends."""
+
+SPORADIC = frozenset({
+    "reset", "socket_timeout", "command_timeout", "closed", "max_clients", "open_files", "pool",
+    "lock_lost", "stalled", "job_missing", "job_state", "sandbox", "heap", "wait_timeout", "busy",
+    "no_script", "resharding", "aborted", "oom",
+})  # fmt: skip
+"""Kinds that come and go while jobs complete, so that only a long pause shows their end."""
+
+BLOCKING = frozenset({*CONNECTION, *OUTAGES, "bad_url"}) - SPORADIC
+"""Kinds that leave a client without any connection while they last."""
+
+REFUSALS = frozenset({
+    "readonly", "masterdown", "noreplicas", "clusterdown", "snapshot_failed", "aof_failed",
+    "capacity", "undeclared_key", "old_server", "script_library",
+})  # fmt: skip
+"""Kinds under which a connected worker cannot complete a job."""
+
+SERVER_EVENTS = frozenset({"crash", "truncated"})
+
+RETRY_SECONDS = 60
+"""A client that still cannot connect logs again within this time. BullMQ retries after 20 s."""
+
+QUIET_SECONDS = 3600
+"""Minimum time without a sporadic error before it counts as over."""
+
+UPTIME_PRECISION = 2
+"""Seconds. The server rounds its uptime and the ages of connections, and logs round their times."""
+
+
+def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None) -> str:
+    """Return the evidence that an error has ended in every process that had it; else empty."""
+    if kind.at_start:
+        return _later_start(tally, scan, server)
+    if len(tally.last_by_process) >= MAX_PROCESSES:
+        return ""
+    proofs = []
+    for process, last in tally.last_by_process.items():
+        ending = scan.endings.get(process, Ending())
+        proof = _from_log(kind, tally, last, ending, with_name=scan.has_several_logs)
+        if server and not proof:
+            proof = _from_server(kind, tally, last, ending, server)
+        proofs.append(proof)
+    return proofs[-1] if all(proofs) else ""
+
+
+def least_age(line: Line, now: float) -> float | None:
+    """Return the seconds that have certainly passed since a line; None if that is unknown."""
+    time = line.latest_time
+    age = time.age(now) if time else None
+    return age[0] if age else None
+
+
+def _later_start(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
+    starts = scan.certain["ready"].last_by_process if "ready" in scan.certain else {}
+    failures = tally.last_by_process.items()
+    if all(process in starts and starts[process].is_after(last) for process, last in failures):
+        position = scan.certain["ready"].last.position(with_name=scan.has_several_logs)
+        return f"a server started after that, in {position}"
+    if (
+        server
+        and server.uptime is not None
+        and server.uptime < (least_age(tally.last, server.now) or 0)
+    ):
+        return f"the target started after that, {lasting(server.uptime)} ago"
+    return ""
+
+
+def _required_pause(kind: Kind, tally: Tally) -> float:
+    """Return the seconds of silence after which an error counts as over."""
+    minimum = RETRY_SECONDS if kind.id in BLOCKING | REFUSALS else QUIET_SECONDS
+    return max(minimum, 2 * tally.longest_pause)
+
+
+def _quiet_seconds(last: Line, ending: Ending) -> float:
+    """Return for how long a process went on logging after its last error; 0 if unknown."""
+    time = ending.timed.time if ending.timed else None
+    return (time.since(last.latest_time) if time else None) or 0
+
+
+def _from_log(kind: Kind, tally: Tally, last: Line, ending: Ending, *, with_name: bool) -> str:
+    quiet = _quiet_seconds(last, ending)
+    is_quiet = quiet >= _required_pause(kind, tally)
+    is_one_outage = tally.longest_pause <= RETRY_SECONDS
+    if ending.completed and ending.completed.is_after(last):
+        # One misconfigured Queue keeps failing between the jobs that its process completes.
+        was_stopped = not ending.completed_between(tally.first, last) and is_one_outage
+        if (kind.id in BLOCKING | REFUSALS and (is_quiet or was_stopped)) or (
+            kind.id in SPORADIC and is_quiet
+        ):
+            return (
+                f"a job completed after that, in {ending.completed.position(with_name=with_name)}"
+            )
+    # Errors at localhost usually come from a second client, which lacks its connection options.
+    has_ended = is_quiet or (is_one_outage and kind.id != "loopback")
+    if kind.id in OUTAGES and has_ended and ending.connected and ending.connected.is_after(last):
+        return (
+            f"the client connected after that, in {ending.connected.position(with_name=with_name)}"
+        )
+    return ""
+
+
+def _from_server(kind: Kind, tally: Tally, last: Line, ending: Ending, server: ServerNow) -> str:
+    age, required = least_age(last, server.now), _required_pause(kind, tally)
+    uptime = server.uptime
+    if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required:
+        return f"the target has been running for {lasting(uptime)}"
+    if not server.worker_ages or server.has_stopped_workers:
+        return ""
+    quiet = _quiet_seconds(last, ending)
+    if kind.id in BLOCKING | REFUSALS | SPORADIC and quiet >= required:
+        return f"the log goes on for {lasting(quiet)} without it, and workers are connected"
+    return _from_reconnects(kind, tally, age, server)
+
+
+def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: ServerNow) -> str:
+    # A worker that was connected during the error says nothing about the process that had it.
+    if age is None or not server.worker_ages or max(server.worker_ages) > age + UPTIME_PRECISION:
+        return ""
+    is_one_restart = tally.longest_pause <= RETRY_SECONDS and server.started_during(tally)
+    if (
+        kind.id in OUTAGES | {"reset"}
+        and is_one_restart
+        and (server.uptime or 0) <= age + UPTIME_PRECISION
+    ):
+        return "the target started after that, and workers have connected since"
+    if kind.id in BLOCKING and age >= _required_pause(kind, tally):
+        return "all workers of the target connected after that"
+    return ""

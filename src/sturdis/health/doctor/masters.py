@@ -1,0 +1,160 @@
+"""Applies `doctor` to every master of a Redis Cluster."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import copy_context
+from dataclasses import replace
+from typing import TypeVar
+
+from msgspec import structs
+
+from sturdis.access.reach.reached import Reached
+from sturdis.errors import AccessError, DataError, TargetError
+from sturdis.health.doctor.diagnosis import Diagnoses, ranked
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.health.doctor.observe import server as observe_server
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.verify.masters import (
+    OF_THE_CLUSTER,
+    commands_for,
+    node_name,
+    share_facts,
+    sum_coverage,
+)
+from sturdis.model.address import Address
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.facts import Unseen
+
+AT_ONCE = 16
+"""Masters that are sampled in parallel, since each takes at least 2 s."""
+
+Result = TypeVar("Result")
+
+
+def observe(
+    cluster: Reached, *, has_spec: bool, routine: Routine | None = None
+) -> tuple[list[RunningServer], dict[str, str]]:
+    """Sample every master; return them, and why each other part of the cluster was not reached.
+
+    Raises:
+        TargetError: No master answers.
+        AccessError: None accepts the login.
+    """
+    from concurrent.futures import ThreadPoolExecutor
+
+    def sample(master: Address) -> RunningServer | AccessError | TargetError:
+        node = _as_node(cluster, master)
+        try:
+            return observe_server.observe(node, has_spec=has_spec, routine=routine)
+        except (AccessError, TargetError) as error:
+            return error
+
+    masters = cluster.masters or (cluster.address,)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        tasks = {str(node): pool.submit(copy_context().run, sample, node) for node in masters}
+        results = {name: task.result() for name, task in tasks.items()}
+    nodes = [result for result in results.values() if isinstance(result, RunningServer)]
+    failed = {
+        name: result for name, result in results.items() if not isinstance(result, RunningServer)
+    }
+    if not nodes:
+        raise next(iter(failed.values()))
+    unreached = {**cluster.unreached, **{name: error.why for name, error in failed.items()}}
+    facts = share_facts([node.server for node in nodes], unreached)
+    return [
+        structs.replace(node, server=shared, activity=_with_workers(node.activity, nodes))
+        for node, shared in zip(nodes, facts, strict=True)
+    ], unreached
+
+
+def _as_node(cluster: Reached, master: Address) -> Reached:
+    commands = commands_for(cluster.commands, master)
+    return replace(cluster, address=master, name=str(master), commands=commands)
+
+
+def _with_workers(
+    activity: ServerActivity | Unseen, nodes: Sequence[RunningServer]
+) -> ServerActivity | Unseen:
+    """Add workers listed only by other nodes: a cluster client sends CLIENT SETNAME to any node."""
+    if isinstance(activity, Unseen) or isinstance(activity.clients, Unseen):
+        return activity
+    activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
+    clients = [*activity.clients]
+    for samples in activity.seen_queues:
+        if not activity.named_for(samples.queue):
+            for other in activities:
+                clients += other.named_for(samples.queue)
+    return structs.replace(activity, clients=tuple(clients))
+
+
+def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
+    """Return the problems of a cluster; each names its master, unless it concerns all."""
+    named = [(node_name(node.target), node) for node in nodes]
+    shared, per_node = {}, []
+    for name, node in named:
+        for finding in node.found:
+            if finding.id in OF_THE_CLUSTER:
+                shared[finding.id] = finding
+            else:
+                per_node.append(structs.replace(finding, node=name))
+    unseen = (
+        *(Unseen(f"{name}: {gap.reason}", gap.ids) for name, node in named for gap in node.unseen),
+        *(Unseen(f"{node_name(name)}: {why}", ("masters",)) for name, why in unreached.items()),
+    )
+    return Diagnoses(
+        target,
+        ranked([*shared.values(), *per_node]),
+        unseen,
+        tuple(f"{name}: {note}" for name, node in named for note in node.notes),
+        coverage=sum_coverage(
+            {node.target: node.coverage or Coverage() for node in nodes}, unreached
+        ),
+        queues=[queue for node in nodes for queue in node.queues],
+        facts=[fact for node in nodes for fact in node.facts],
+        doubtful=[place for node in nodes for place in node.doubtful],
+        last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
+    )
+
+
+def mend_each(
+    server: Reached, option: str, mend: Callable[[Reached], Result], *, named_too: bool = False
+) -> list[Result]:
+    """Call `mend` for every master of a Redis Cluster, or else for the server itself.
+
+    A master that fails does not keep the others from being mended.
+
+    Args:
+        server: The target.
+        option: The option of `doctor`, for messages.
+        mend: Mends one server.
+        named_too: Include the node that was named if it is a replica.
+
+    Raises:
+        TargetError: `target.cluster`, before any change: not every master can be reached.
+        SturdisError: The first error of `mend`, after all masters were tried.
+    """
+    if server.kind != "cluster":
+        return [mend(server)]
+    if server.unreached:
+        raise TargetError(
+            "target.cluster",
+            f"{option} cannot cover the Redis Cluster of {server.name}; nothing was changed",
+            why="; ".join(f"{name}: {why}" for name, why in server.unreached.items()),
+            do="start the missing masters, or run this where every address that "
+            f"{server.commands.redis('cluster', 'nodes')}    lists can be reached",
+        )
+    is_replica = server.slots is not None and not server.slots.own
+    nodes = (*server.masters, *([server.address] if named_too and is_replica else ()))
+    results: list[Result] = []
+    errors: list[DataError | TargetError] = []
+    for node in nodes:
+        try:
+            results.append(mend(_as_node(server, node)))
+        except (DataError, TargetError) as error:
+            errors.append(error)
+    if errors:
+        first = errors[0]
+        rest = "".join(f"; {error.what}" for error in errors[1:])
+        why = f"{first.why}{rest}; {len(results)} of {len(nodes)} nodes are done"
+        raise type(first)(first.code, first.what, why=why, do=first.do) from first
+    return results

@@ -1,0 +1,131 @@
+"""Diagnoses a Sentinel deployment on this machine as a whole, never one member alone."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from sturdis.access.local import data_folder, holdings, members
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.model.aof import election
+from sturdis.model.aof.election import Holding
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+
+PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
+
+
+def examine(group: Path) -> Diagnoses:
+    """Return what each server of the deployment in `group` holds, and what is wrong."""
+    contents = [holdings.read(group / name) for name in members.SERVERS]
+    notes = members.describe(contents).splitlines()
+    unseen = [
+        Unseen(holding.problem, ("files",)) for holding in contents if holding.state == "unseen"
+    ]
+    diagnoses = Diagnoses(str(group), (), unseen, notes)
+    if _runs(group):  # files that are being replaced may look damaged, and no election is due
+        return with_running(diagnoses, group)
+    copies = _copies(group, PLAIN, "once `up` runs, ")
+    return diagnoses.plus(*_of_stopped(group, contents), notes=copies)
+
+
+def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
+    """Add findings on stopped members and deleted AOFs, and notes on AOFs kept before a resync."""
+    stopped = [
+        Diagnosis(
+            "member.stopped",
+            Severity.SERIOUS,
+            f"{name} does not run",
+            f"no process runs on {group / name}",
+            "the others go on, but one more failure stops the deployment",
+            "remove the cause that `up` printed; it tries again by itself",
+        )
+        for name in members.stopped(group)
+    ]
+    return found.plus(*stopped, *_without_files(group), notes=_copies(group, commands))
+
+
+def _without_files(group: Path) -> Iterator[Diagnosis]:
+    """Yield the running servers whose append-only file was deleted."""
+    for name in members.SERVERS:
+        if data_folder.is_served(group / name) and (gone := holdings.deleted_file(group / name)):
+            port = members.port_of(group / name)
+            member = PLAIN.sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof")
+            yield Diagnosis(
+                "member.unsaved",
+                Severity.SERIOUS,
+                f"{name} runs, but its append-only file was deleted",
+                f"{gone} is missing",
+                "it has the data in memory only, and loses it when it stops",
+                f"{member}    writes the files again; do not stop it before",
+            )
+
+
+def _runs(group: Path) -> bool:
+    return any(data_folder.is_held(group / name / data_folder.UP_LOCK) for name in members.SERVERS)
+
+
+def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]:
+    evidence = "; ".join(members.describe(contents).splitlines())
+    if election.elect(contents, None) is None:
+        yield Diagnosis(
+            "member.undecided",
+            Severity.CRITICAL,
+            "it is not known which server has the newest data",
+            evidence,
+            "a server whose files cannot be trusted may have been further than the others",
+            members.undecided(group, contents).do,
+        )
+        return
+    yield from _lacking(group, contents, evidence)
+    for name, holding in zip(members.SERVERS, contents, strict=True):
+        if holding.state == "damaged":
+            yield Diagnosis(
+                "member.damaged",
+                Severity.SERIOUS,
+                f"the files of {name} are damaged",
+                evidence,
+                "they need no repair: another server becomes master, and these files are kept",
+                data_folder.group_start(group),
+            )
+
+
+def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterator[Diagnosis]:
+    """Yield the members of a stopped deployment that have none of its data."""
+    start = data_folder.group_start(group)
+    for number in election.foreign(contents):
+        yield Diagnosis(
+            "member.foreign",
+            Severity.SERIOUS,
+            f"{members.SERVERS[number]} has the data of another deployment",
+            evidence,
+            "one of the other two becomes master, and these files are kept",
+            start,
+        )
+    empty = [
+        name
+        for name, holding in zip(members.SERVERS, contents, strict=True)
+        if holding.state == "empty"
+    ]
+    if 0 < len(empty) < len(contents):
+        yield Diagnosis(
+            "member.empty",
+            Severity.SERIOUS,
+            f"there is no data in {' and '.join(empty)}",
+            evidence,
+            "the next start copies what is left; later writes that only the missing files had are "
+            "lost then",
+            f"if the files were moved or are not mounted, put them back first; {start}",
+        )
+
+
+def _copies(group: Path, commands: Commands, when: str = "") -> Iterator[str]:
+    copies = members.copies(group)
+    yield from map(describe_copy, copies)
+    if copies:
+        compare = commands.sturdis("doctor", "--copies", str(group))
+        yield f"{when}{compare}    names those jobs, and offers to remove the copies that have none"
+
+
+def describe_copy(path: str) -> str:
+    """Return the note on an old AOF that was set aside before its server resynced."""
+    return f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"

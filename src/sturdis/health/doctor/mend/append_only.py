@@ -1,0 +1,108 @@
+"""Plans how to enable a server's AOF without losing the files that this overwrites."""
+
+from dataclasses import dataclass
+
+from sturdis.errors import DataError
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Neighbour, NotVisible, OldSnapshot
+from sturdis.text.units import human_bytes
+
+
+@dataclass(frozen=True)
+class OldFile:
+    """An old AOF that the server did not load, and that enabling the AOF would overwrite."""
+
+    path: str
+    size: int
+
+
+@dataclass(frozen=True)
+class SwitchOnFacts:
+    """What is known before a server's append-only file is turned on."""
+
+    target: str
+    is_on: bool
+    place: str
+    """The path at which the server will create its AOF, replacing anything there."""
+    data: int
+    """Bytes of data in memory."""
+    old: OldFile | None
+    """The old AOF at `place`; None if there is none."""
+    snapshot: OldSnapshot | None
+    """An RDB file that the running process did not write; None if there is none."""
+    keys: int
+    """Number of keys in the server's first non-empty database."""
+    free: int | None
+    """Free space on the disk; None: not known."""
+    neighbours: tuple[Neighbour, ...] | NotVisible = ()
+
+    @property
+    def has_more(self) -> bool:
+        """Whether the old RDB file may hold more keys than the server does now."""
+        snapshot_keys = 0 if self.snapshot is None else self.snapshot.keys
+        return snapshot_keys is None or snapshot_keys > self.keys
+
+
+@dataclass(frozen=True)
+class SwitchOnPlan:
+    """What `--append-only` does."""
+
+    facts: SwitchOnFacts
+    agreed: str
+    """The command line that runs this plan without confirmation."""
+
+    @property
+    def target(self) -> str:
+        """The server."""
+        return self.facts.target
+
+    def __str__(self) -> str:
+        """Return the plan as it is shown before it is confirmed."""
+        steps, facts = [], self.facts
+        if facts.old:
+            size = human_bytes(facts.old.size)
+            steps.append(
+                f"copy {facts.old.path} ({size}), which the server did not load, and replaces"
+            )
+        if facts.snapshot:
+            steps.append(f"keep {facts.snapshot.path} as {facts.snapshot.copy}")
+        if not facts.has_more:
+            steps.append("BGSAVE: a restart before the end loads this snapshot")
+        steps.append(f"CONFIG SET appendonly yes: the server writes all its data to {facts.place}")
+        lines = [f"doctor --append-only does this for {facts.target}:"]
+        lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
+        if isinstance(facts.neighbours, NotVisible):
+            lines.append(
+                f"See first that no other server uses this folder: {facts.neighbours.reason}."
+            )
+        return "\n".join((*lines, "Do not restart the server meanwhile; Ctrl-C takes it back."))
+
+
+def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | None:
+    """Return the plan, or None if the AOF is already enabled.
+
+    Raises:
+        DataError: `data.locked` or `data.no_room`.
+    """
+    again = commands.sturdis("doctor", "--append-only")
+    if seen.is_on:
+        return None
+    neighbours = () if isinstance(seen.neighbours, NotVisible) else seen.neighbours
+    if others := [neighbour for neighbour in neighbours if neighbour.files != ()]:
+        raise DataError(
+            "data.locked",
+            f"{others[0].name} runs in the folder of {seen.target}",
+            why="each would replace the other's files",
+            do=f"{commands.sturdis('verify')}    says how to part them",
+        )
+    # The factor 2 leaves room for the writes that arrive during the rewrite.
+    need = 2 * seen.data + (seen.old.size if seen.old else 0)
+    if seen.free is not None and seen.free < need:
+        raise DataError(
+            "data.no_room",
+            f"the disk with {seen.place} has no room for an append-only file",
+            why=f"{human_bytes(need)} may be needed, {human_bytes(seen.free)} are free; a server "
+            "refuses writes when its disk is full",
+            do=f"make room, then {again}",
+        )
+    return SwitchOnPlan(seen, f"{again} --yes")

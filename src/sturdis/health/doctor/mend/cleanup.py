@@ -1,0 +1,151 @@
+"""`doctor --free-memory`: delete completed jobs and old events until memory is no longer full.
+
+It is `queues clean --keep 0s --until-free --no-export` on one server.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.search import Progress
+from sturdis.access.redis.client import Link
+from sturdis.health.doctor.judge import memory
+from sturdis.health.verify.masters import sum_coverage
+from sturdis.model.address import Address
+from sturdis.model.bullmq import queues
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import MemoryShare
+from sturdis.model.commands import Commands
+from sturdis.queues import clean, log
+from sturdis.queues.clean import Part, Retention
+from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
+from sturdis.queues.undo_file import Export
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import human_bytes
+
+ALWAYS = 1 << 53
+"""A time that is after any job's, in milliseconds."""
+
+SHOWN = 12
+"""Maximum number of entries that a plan lists, the largest first."""
+
+
+@dataclass(frozen=True)
+class CleanupPlan:
+    """What `--free-memory` deletes."""
+
+    target: str
+    use: MemoryUse
+    shares: Sequence[MemoryShare]
+    agreed: str
+    """The command line that runs this plan without confirmation."""
+
+    def __str__(self) -> str:
+        """Return the plan as it is shown before it is confirmed."""
+        lines = "\n".join(f"  {_deleted(share)}" for share in self.shares[:SHOWN])
+        if more := len(self.shares[SHOWN:]):
+            lines += f"\n  and {more:,} smaller parts"
+        return (
+            f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT} % of "
+            f"maxmemory are in use (now {self.use}):\n{lines}\n"
+            "Jobs that wait, run, are delayed or have failed are kept. The jobId of a deleted job "
+            "can be added again.\n"
+            f"This cannot be undone; `{sturdis()} queues clean --keep 0s --until-free` exports the "
+            "jobs first."
+        )
+
+
+def _deleted(share: MemoryShare) -> str:
+    size = human_bytes(share.size) if share.size else "not measured"
+    if share.kind == "events":
+        return f"{share.what}, all but the newest {queues.EVENTS_KEPT} of {share.count} ({size})"
+    return f"{share.what}, the oldest of {share.count} first ({size})"
+
+
+@dataclass(frozen=True)
+class Freed:
+    """What was deleted."""
+
+    target: str
+    before: MemoryUse
+    after: MemoryUse
+    jobs: int = 0
+    events: int = 0
+    coverage: Coverage = field(default_factory=Coverage)
+    """How complete the search for queues was. There is no search unless memory is full."""
+    nodes: "tuple[Freed, ...]" = ()
+    """Of a Redis Cluster, the result on each master; the other fields are then their sums."""
+
+
+def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
+    """Add up the results of a Redis Cluster's masters."""
+
+    def total(uses: Sequence[MemoryUse]) -> MemoryUse:
+        return MemoryUse(sum(use.used for use in uses), sum(use.limit for use in uses))
+
+    return Freed(
+        target,
+        total([node.before for node in nodes]),
+        total([node.after for node in nodes]),
+        sum(node.jobs for node in nodes),
+        sum(node.events for node in nodes),
+        sum_coverage({node.target: node.coverage for node in nodes}, {}),
+        tuple(nodes),
+    )
+
+
+def free_memory(
+    address: Address,
+    name: str,
+    commands: Commands,
+    agree: Callable[[CleanupPlan], None],
+    *,
+    searching: Progress | None = None,
+    deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
+    origin: str = "",
+) -> Freed:
+    """Delete completed jobs and old events, if memory is full and there are any.
+
+    Args:
+        address: The server's address.
+        name: The server's name in messages.
+        commands: Builds the command lines that messages suggest for that server.
+        agree: Called with the plan first; if it raises, nothing is deleted.
+        searching: Called with the progress of the search for queues, which scans all keys.
+        deleted: Called after each step with the jobs and events deleted so far.
+        origin: Where the target was named, for the log.
+
+    Raises:
+        TargetError: The server does not answer.
+        AccessError: The server refuses the credentials.
+    """
+    what = f"{name} does not show what uses its memory"
+    with Link(address) as link, scripts.allowed(link, what):
+        before = memory_use(link)
+        if before.is_low:
+            return Freed(name, before, before)
+        everything = Retention(completed=-ALWAYS / 1000)  # also where a worker's clock is ahead
+        plan = clean.plan(link, (), everything, progress=searching, whole_node=True)
+        if plan.size < memory.WORTH_CLEANING:
+            return Freed(name, before, before, coverage=plan.coverage)
+        agreed = commands.sturdis("doctor", "--free-memory", "--yes")
+        agree(CleanupPlan(name, before, [*map(_share, plan.parts)], agreed))
+        entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
+        entry |= {"command": "doctor --free-memory", "origin": origin}
+
+        def record_progress(cleaned: clean.Cleaned) -> None:
+            entry.update(jobs=cleaned.jobs, events=cleaned.events)
+            deleted(cleaned.jobs, cleaned.events)
+
+        with log.recording("clean", name, entry):
+            result = clean.clean(link, plan, Export(None), done=record_progress, until_free=True)
+            record_progress(result)
+        return Freed(name, before, memory_use(link), result.jobs, result.events, plan.coverage)
+
+
+def _share(part: Part) -> MemoryShare:
+    if part.kind == "events":
+        what, count = f"events of {part.queue}", part.count + queues.EVENTS_KEPT
+    else:
+        what, count = f"{part.kind} jobs of {part.queue}", part.count
+    return MemoryShare(what, part.queue, part.kind, count, part.size or 0, part.error)

@@ -1,0 +1,208 @@
+"""`doctor --copies`: finds data that only a kept copy has; docs/repair.md#with-sentinels.
+
+A kept copy is a server's old AOF, set aside before the server synced from a new master.
+"""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access import scratch
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.restore import plan
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.survey import surveyed
+from sturdis.access.bullmq.restore.targets import Options, targets
+from sturdis.access.local import binaries, data_folder, members
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis import budget, client, keyspace
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.masters import Masters
+from sturdis.deploy.up.snapshot import SETTINGS
+from sturdis.errors import SturdisError, UsageError
+from sturdis.model.aof import guard, manifest, stamp
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.replies import Command, Reply, text
+from sturdis.queues.export_run import export
+from sturdis.text.invocation import sturdis
+
+MOVING = (
+    "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
+    "marker", "events", "id", "pc",
+)  # fmt: skip
+"""Keys of a queue that change as its jobs move on. The jobs are compared instead."""
+
+EXPIRING = (b":lock", b":stalled-check", b":limiter")
+"""Suffixes of a queue's short-lived keys, which are not compared."""
+
+ANY_RELEASE = 5
+"""The BullMQ major version assumed for queues that record none. Any will do: nothing is written."""
+
+READS: dict[str, Command] = {
+    "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"), "list": ("LRANGE", 0, -1),
+}  # fmt: skip
+
+AT_ONCE = 1000
+"""Most elements that the master is asked for in one command; even, since some come in pairs."""
+
+
+class Compared(Struct, frozen=True):
+    """A kept copy, compared with the master."""
+
+    path: Path
+    jobs: Sequence[Conflict] = ()
+    """The jobs that the master lacks."""
+    keys: Sequence[bytes] = ()
+    """The keys with something that the master lacks, those of `jobs` among them."""
+    unknown: str = ""
+    """Why the comparison is incomplete; empty if it is complete."""
+
+    @property
+    def is_redundant(self) -> bool:
+        """Whether the comparison was complete, and the master has everything in the copy."""
+        return not (self.jobs or self.keys or self.unknown)
+
+
+def find(folder: Path) -> list[Path]:
+    """Return the kept copies of a deployment's data folder, or the folder if it is a copy.
+
+    Raises:
+        UsageError: `usage`: it is neither.
+    """
+    if data_folder.is_group(folder):
+        return [*map(Path, members.copies(folder))]
+    if not (folder / guard.FOLDER).is_dir() or data_folder.is_served(folder):
+        raise UsageError(
+            "usage",
+            f"{folder} is neither a kept copy nor the data folder of a deployment with sentinels",
+            why=f"a copy holds {guard.FOLDER}/, and no server runs on it",
+            do=f"{sturdis()} doctor    lists the kept copies",
+        )
+    return [folder]
+
+
+def is_kept_by(server: Reached, copy: Path) -> bool:
+    """Return whether a copy belongs to the running local deployment of this master."""
+    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
+    places = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
+    return any(copy.resolve().parent == place.resolve() for place in places)
+
+
+def remove(copy: Path) -> None:
+    """Delete a copy. It is renamed first, so that a half-deleted one is not taken for a copy.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    with data_folder.refusing(copy):
+        shutil.rmtree(copy.resolve().rename(copy.resolve().with_name(f"removed-{copy.name}")))
+
+
+def compare(copy: Path, master: Link, work: Path) -> Compared:
+    """Load a duplicate of a copy in the empty folder `work`, and compare it with the master."""
+    reason = "no server is installed"
+    try:
+        # A pod's copy does not say which release wrote it.
+        for server in binaries.installed():
+            try:
+                return _compare_with(server.path, copy, master, work / "data")
+            except scratch.EndedError as error:
+                reason = str(error).strip().rpartition("\n")[2]
+                shutil.rmtree(work / "data")
+    except (SturdisError, RefusedError, OSError, ValueError) as error:
+        return Compared(copy, unknown=str(error))
+    return Compared(copy, unknown=f"no server on this machine can load it: {reason}")
+
+
+def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compared:
+    shutil.copytree(copy / guard.FOLDER, folder / guard.FOLDER)
+    settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SETTINGS)
+    with scratch.serving(program, folder, settings) as (link, _address):
+        exported = export(link, folder / "export.jsonl")
+        jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
+        keys = [*_lacking_keys(link, master, exported.queues)]
+        return Compared(copy, jobs, keys, "; ".join((*gaps, *_not_compared(copy, link))))
+
+
+def _not_compared(copy: Path, link: Link) -> Iterator[str]:
+    """Yield a message for each part of a copy that is not compared: extra files and functions."""
+    parts = copy / guard.FOLDER
+    loaded = manifest.parse((parts / guard.MANIFEST).read_bytes()).loaded
+    known = {parts, copy / data_folder.POSITION, copy / data_folder.RECORD, parts / guard.MANIFEST}
+    known |= {parts / os.fsdecode(entry.name) for entry in loaded}
+    for path in sorted({*copy.iterdir(), *parts.iterdir()} - known):
+        yield f"{path.relative_to(copy)} was not compared"
+    if link.call("FUNCTION", "LIST") != link.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
+        yield "its function libraries were not compared"
+
+
+def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
+    """Return the jobs of an export that the master does not have, and what the export lacks."""
+    saved = restore_file.read(file)
+    options = Options(release=0 if all(saved.releases.values()) else ANY_RELEASE)
+    with Masters(master) as masters:
+        by_queue = targets(masters, saved, options)
+        dry_run = {queue: replace(target, is_plan=True) for queue, target in by_queue.items()}
+        with surveyed(file, saved, dry_run) as survey:
+            plan.decide(survey, options)
+            jobs = [
+                Conflict.of(survey.job(offset)) for offset in survey.offsets("verdict != 'present'")
+            ]
+    return jobs, [*saved.gaps, *saved.causes.values()]
+
+
+def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
+    """Yield the keys of a copy whose content is not all in the same key of the master."""
+    (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
+    for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
+        in_db = [queue for queue in copy_queues if (queue.db or 0) == db]
+        moving = {to_bytes(queue.key(name)) for queue in in_db for name in MOVING}
+        prefixes = tuple(to_bytes(queue.key("")) for queue in in_db)
+        with keyspace.selected(copy, db), keyspace.selected(master, db):
+            for page in client.steps(copy):
+                ttls = client.ask(copy, (("PTTL", key) for key in page))
+                locks = {
+                    key
+                    for key, ttl in zip(page, ttls, strict=True)
+                    if ttl != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
+                }
+                yield from _differing(copy, master, sorted({*page} - moving - locks))
+
+
+def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
+    kinds = dict(zip(keys, client.ask(copy, (("TYPE", key) for key in keys)), strict=True))
+    reads = {key: READS[text(kind)] for key, kind in kinds.items() if text(kind) in READS}
+    yield from (key for key in keys if key not in reads)
+    values = client.ask(
+        copy, ((read[0], key, *read[1:]) for key, read in reads.items()), measure=False
+    )
+    questions = [
+        (key, command, answer)
+        for key, value in zip(reads, values, strict=True)
+        for command, answer in _questions(key, kinds[key], value)
+    ]
+    replies = budget.call_all(master, [command for _key, command, _answer in questions])
+    asked = zip(questions, replies, strict=True)
+    yield from dict.fromkeys(key for (key, _command, answer), reply in asked if reply != answer)
+
+
+def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
+    """Yield read commands, each with the reply expected if the master contains this value."""
+    if isinstance(value, bytes) or not isinstance(value, Sequence):
+        yield ("GET", key), value
+        return
+    for start in range(0, len(value), AT_ONCE):
+        part = tuple(item for item in value[start : start + AT_ONCE] if isinstance(item, bytes))
+        if kind == b"list":
+            yield ("LRANGE", key, start, start + len(part) - 1), part
+        elif kind == b"set":
+            yield ("SMISMEMBER", key, *part), (1,) * len(part)
+        else:
+            yield ("HMGET" if kind == b"hash" else "ZMSCORE", key, *part[::2]), part[1::2]

@@ -1,0 +1,360 @@
+"""`doctor --heal`: make a server accept writes again after a failed fsync."""
+
+import re
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+from sturdis.access.redis import client
+from sturdis.access.redis import rewrite as redis_rewrite
+from sturdis.access.redis.client import Link
+from sturdis.errors import TargetError
+from sturdis.health.doctor.judge import server as doctor_server
+from sturdis.health.verify import own_keys
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model import replies, servers, slots
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.replies import ErrorReply, Reply, text
+
+SECONDS = 10.0
+"""Time limit of the write pause. It is raised to twice a rewrite's duration if that is longer."""
+
+LONGEST_SECONDS = 120.0
+"""Upper bound on the write pause, however long a rewrite takes."""
+
+OF_THE_FILE = re.compile(r"MISCONF .*\bAOF\b")
+"""The error after a failed write of the append-only file (Redis 7.0 to 8.0, Valkey 8.1 to 9.1);
+after a failed snapshot it begins with MISCONF too."""
+
+
+CUT_SHORT = (
+    "writes were refused, and are accepted again: if a full disk cut a write short, the file "
+    "contains\nzeros, and no server starts on it"
+)
+
+
+class WriteState(Enum):
+    """Whether a server accepts writes."""
+
+    TAKES = "writes are accepted"
+    MISCONF = "writes are refused with MISCONF"
+    OTHER = "writes are refused for another reason"
+
+
+@dataclass(frozen=True)
+class RefusedWrites:
+    """How a server reacts to writes."""
+
+    target: str
+    state: WriteState
+    reply: str
+    """The reply to a write that changes nothing."""
+    is_on: bool = True
+    """Whether its append-only file is on."""
+    is_stubborn: bool = False
+    """Whether this server version keeps refusing writes until `appendonly` is turned off and on."""
+    is_cut_short: bool = False
+    """Whether its file may contain zeros that a full disk left."""
+
+
+@dataclass(frozen=True)
+class HealPlan:
+    """What `--heal` does."""
+
+    target: str
+    seen: str
+    agreed: str
+    """The command line that runs this plan without confirmation."""
+    is_refusing: bool = True
+    """Whether writes are refused; False: the file only needs a rewrite."""
+
+    def __str__(self) -> str:
+        """Return the plan as it is shown before it is confirmed."""
+        rewrite = (
+            f"doctor --heal does this for {self.target}:\n  1. BGREWRITEAOF: write all data in "
+            "memory to a new file. Only this shows whether the disk\n     still fails; if it "
+            "does, the server keeps the old file, adds another increment, and\n     nothing more "
+            "is done\n"
+        )
+        if not self.is_refusing:
+            return (
+                f"{rewrite}Evidence: {self.seen}\n"
+                "Writes are accepted meanwhile. Do not restart the server before this is done."
+            )
+        return rewrite + (
+            "  2. only if writes are still refused (Redis 7.0): pause all writes (CLIENT PAUSE) "
+            f"for up to\n     {SECONDS:.0f} s or twice as long as step 1 took, set appendonly to "
+            f"no and back to yes, and\n     wait for the rewrite\nEvidence: {self.seen}\nIf the "
+            "server crashes while appendonly is off, it returns to the file of step 1. Clients "
+            "wait\nmeanwhile: no write is acknowledged, so none is lost."
+        )
+
+
+@dataclass(frozen=True)
+class Healed:
+    """The result of `--heal`."""
+
+    target: str
+    steps: tuple[str, ...]
+    """Empty: there was nothing to heal."""
+    seconds: float
+    nodes: "tuple[Healed, ...]" = ()
+    """Of a Redis Cluster, the result on each master."""
+
+
+def longest_hold(rewrite_seconds: float) -> float:
+    """Return the longest pause of writes in seconds, given how long a rewrite took."""
+    return min(max(SECONDS, 2 * rewrite_seconds), LONGEST_SECONDS)
+
+
+def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
+    """Return the plan; None: writes are accepted, and the file shows no sign of damage.
+
+    Raises:
+        TargetError: `target.not_healed`: writes are refused for another reason.
+    """
+    agreed = commands.sturdis("doctor", "--heal", "--yes")
+    if seen.state is WriteState.TAKES:
+        rewrite = HealPlan(seen.target, CUT_SHORT, agreed, is_refusing=False)
+        return rewrite if seen.is_cut_short else None
+    if seen.state is WriteState.OTHER or not seen.is_on:
+        why = seen.reply if seen.is_on else f"{seen.reply}; its append-only file is off"
+        raise TargetError(
+            "target.not_healed",
+            f"{seen.target} refuses writes, but not because of its append-only file",
+            why=why,
+            do=f"{commands.sturdis('doctor')}    shows what is wrong; nothing was changed",
+        )
+    return HealPlan(seen.target, seen.reply, agreed)
+
+
+def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
+    """Return whether a release still refuses writes after a successful rewrite.
+
+    Measured: Redis 7.0 does; Redis 8.0, Valkey 8.1 and Valkey 9.1 do not. Releases in between were
+    not tested, and are treated as Redis 7.0.
+    """
+    return version < ((8, 1) if product == "valkey" else (8, 0))
+
+
+def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetError:
+    """Return the error for a disk that still fails. The AOF is on, and no data was lost."""
+    heal = commands.sturdis("doctor", "--heal")
+    writes = "writes are accepted" if seen.state is WriteState.TAKES else "writes are still refused"
+    return TargetError(
+        "target.not_healed",
+        f"the disk of {seen.target} still fails: its append-only file cannot be written",
+        why=f"{why}; {writes}, the file is on, and the data in memory is intact",
+        do=f"fix the disk: free space, or the I/O errors in the server's log; then {heal}. "
+        "Do not restart the server: acknowledged writes may exist only in its memory",
+    )
+
+
+def left_off(target: str, why: str, commands: Commands) -> TargetError:
+    """Return the error for an AOF that could not be enabled again, the worst outcome."""
+    switch_on = commands.redis("config", "set", "appendonly", "yes")
+    return TargetError(
+        "target.not_healed",
+        f"the append-only file of {target} is off: it could not be switched on again",
+        why=f"{why}; new writes exist only in memory",
+        do=f"{switch_on}    until it replies OK, and do not restart the server before that; the "
+        "previous file is unchanged",
+    )
+
+
+def heal_server(
+    server: "HealTarget",
+    commands: Commands,
+    agree: Callable[[HealPlan], None],
+    done: Callable[[str], None],
+) -> Healed:
+    """End MISCONF, or replace a file that may contain zeros.
+
+    A server that accepts writes and never refused any is left alone.
+
+    Args:
+        server: The server.
+        commands: Builds the command lines that messages suggest for that server.
+        agree: Called with the plan first; if it raises, nothing is changed.
+        done: Called after each step.
+
+    Raises:
+        TargetError: `target.not_healed`: the disk still fails, or writes are refused for another
+            reason; or the server does not answer.
+        AccessError: The server refuses the credentials.
+    """
+    before = server.refusing()
+    plan = heal_plan(before, commands)
+    if plan is None:
+        return Healed(before.target, (), 0.0)
+    if why := server.still_fails():
+        raise still_failing(before, f"nothing was changed; {why}", commands)
+    agree(plan)
+    start, steps = time.monotonic(), ["rewrote the append-only file"]
+    if why := server.rewrite():
+        raise still_failing(before, why, commands)
+    done(steps[0])
+    after = server.refusing()
+    if after.state is not WriteState.TAKES and before.is_stubborn:
+        if why := server.toggle(longest_hold(time.monotonic() - start)):
+            raise left_off(before.target, why, commands)
+        steps.append("switched it off and on again, with writes paused")
+        done(steps[1])
+        after = server.refusing()
+    if after.state is not WriteState.TAKES or not server.lasts():
+        raise still_failing(before, server.refusing().reply, commands)
+    return Healed(before.target, tuple(steps), time.monotonic() - start)
+
+
+POLL_SECONDS = 0.05
+
+SETTLE_SECONDS = 2.0
+"""Longest time until writes are accepted after a rewrite, since a thread closes the old file."""
+
+FSYNC_SECONDS = 2.5
+"""Longest time until an fsync follows a write: everysec starts one a second, or postpones it."""
+
+RETRY_SECONDS = 2.5
+"""Longest time until a failed write is retried: 1 s, and some tolerance for a busy machine."""
+
+NOTHING = f"{PREFIX}:heal:nothing"
+"""A key that does not exist: deleting it is a write that changes nothing."""
+
+
+@dataclass(frozen=True)
+class HealTarget:
+    """The server operations that `--heal` needs.
+
+    Args:
+        address: Its address.
+        target: The server's name in messages.
+    """
+
+    address: Address
+    target: str
+
+    def refusing(self) -> RefusedWrites:
+        """Return how the server reacts to a write that changes nothing.
+
+        Raises:
+            TargetError: The server does not answer. The other methods raise this too.
+            AccessError: The server refuses the credentials.
+        """
+        with Link(self.address) as link:
+            reply = link.call("DEL", _own_key(link))
+            info = self._info(link)
+        state = WriteState.TAKES
+        if isinstance(reply, ErrorReply):
+            state = WriteState.MISCONF if OF_THE_FILE.match(reply.text) else WriteState.OTHER
+        is_on = info.get("aof_enabled") == "1"
+        may_have_zeros = doctor_server.is_likely(info)
+        return RefusedWrites(
+            self.target, state, text(reply), is_on, _is_stubborn(info), may_have_zeros
+        )
+
+    def still_fails(self) -> str:
+        """Return why a failed write still fails when the server retries it, or an empty string.
+
+        The server retries each second what it could not write. A failed fsync is not retried.
+        """
+        deadline = time.monotonic() + RETRY_SECONDS
+        with Link(self.address) as link:
+            while True:
+                info = self._info(link)
+                unwritten = info.get("aof_buffer_length", "0")
+                if info.get("aof_last_write_status") != "err" or unwritten == "0":
+                    return ""
+                if time.monotonic() > deadline:
+                    return f"{unwritten} bytes could not be written, though it retries each second"
+                threading.Event().wait(POLL_SECONDS)
+
+    def lasts(self) -> bool:
+        """Write and delete a key, and return whether writes still work after the next fsync."""
+        with Link(self.address) as link:
+            key = _own_key(link)
+            link.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
+            link.call("DEL", key)
+            deadline = time.monotonic() + FSYNC_SECONDS
+            while time.monotonic() < deadline:
+                if isinstance(link.call("DEL", key), ErrorReply):
+                    return False
+                threading.Event().wait(POLL_SECONDS)
+        return True
+
+    def rewrite(self) -> str:
+        """Rewrite the append-only file; return why that failed, or an empty string."""
+        with Link(self.address) as link:
+            if why := redis_rewrite.anew(link, lambda: self._info(link)) or self._failure(link):
+                return why
+            if not _is_stubborn(self._info(link)):
+                self._settle()
+        return ""
+
+    def toggle(self, seconds: float) -> str:
+        """Disable and enable the AOF with writes paused. Return why that failed; empty on success.
+
+        If interrupted, it still switches the file on.
+        """
+        with Link(self.address) as link:
+            deadline = time.monotonic() + seconds
+            self._allowed(link.call("CLIENT", "PAUSE", round(seconds * 1000), "WRITE"))
+            try:
+                self._allowed(link.call("CONFIG", "SET", "appendonly", "no"))
+                try:
+                    self._await_rewrite(link, deadline)  # a running one would block the next
+                finally:
+                    failure = self._switch_on(link, deadline)
+                return failure or self._await_rewrite(link, deadline)
+            finally:
+                link.call("CLIENT", "UNPAUSE")
+
+    def _switch_on(self, link: Link, deadline: float) -> str:
+        while True:
+            reply = link.call("CONFIG", "SET", "appendonly", "yes")
+            if not isinstance(reply, ErrorReply):
+                return ""
+            if time.monotonic() > deadline:
+                return reply.text
+            threading.Event().wait(POLL_SECONDS)
+
+    def _await_rewrite(self, link: Link, deadline: float) -> str:
+        for _info in redis_rewrite.under_way(lambda: self._info(link)):
+            if time.monotonic() > deadline:
+                return "the rewrite is still running; the file is on again when it is done"
+        return self._failure(link)
+
+    def _failure(self, link: Link) -> str:
+        return redis_rewrite.failure(self._info(link))
+
+    def _settle(self) -> None:
+        """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while self.refusing().state is WriteState.MISCONF and time.monotonic() < deadline:
+            threading.Event().wait(POLL_SECONDS)
+
+    def _info(self, link: Link) -> dict[str, str]:
+        return replies.parse(text(self._allowed(link.call("INFO"))))
+
+    def _allowed(self, reply: Reply) -> Reply:
+        return client.allowed(
+            reply,
+            f"{self.target} refuses a command that --heal needs",
+            do="use a user who may run INFO, BGREWRITEAOF, CLIENT PAUSE and CONFIG SET",
+        )
+
+
+def _own_key(link: Link) -> str:
+    """Return a key that does not exist; in a Redis Cluster, one that this node serves."""
+    is_cluster = replies.parse(text(link.call("INFO", "cluster"))).get("cluster_enabled") == "1"
+    nodes = link.call("CLUSTER", "NODES") if is_cluster else None
+    if not isinstance(nodes, bytes):
+        return NOTHING
+    return f"{own_keys.mark(own_keys.new_uuid(slots.parse(text(nodes))))}:heal"
+
+
+def _is_stubborn(info: Mapping[str, str]) -> bool:
+    product, release = servers.told(info)
+    return is_stubborn(product, tuple(int(part) for part in release.split(".") if part.isdecimal()))

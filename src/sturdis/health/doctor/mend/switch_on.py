@@ -1,0 +1,305 @@
+"""`doctor --append-only`: enables the AOF, after copying the files that this would overwrite."""
+
+import errno
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from sturdis.access.local import files, machine, signals
+from sturdis.access.local.survey import free_copy
+from sturdis.access.redis import client, rewrite
+from sturdis.access.redis.client import Link
+from sturdis.data.repair import copies
+from sturdis.errors import DataError, TargetError
+from sturdis.health.doctor.mend.append_only import (
+    OldFile,
+    SwitchOnFacts,
+    SwitchOnPlan,
+    switch_on_plan,
+)
+from sturdis.health.verify.checks.server import FILE_NAMES
+from sturdis.health.verify.checks.settings import wrote_snapshot
+from sturdis.health.verify.neighbours import find_neighbours
+from sturdis.model import replies, servers
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Machine, NotVisible
+from sturdis.model.precautions import may_empty, saving_first
+from sturdis.model.replies import ErrorReply, Reply, text
+
+
+@dataclass(frozen=True)
+class SwitchedOn:
+    """The result of `--append-only`."""
+
+    facts: SwitchOnFacts
+    kept: tuple[Path, ...]
+    """Copies of what the server replaced."""
+    seconds: float
+    """Time taken to enable the AOF; 0 if it was already enabled."""
+    next: str
+    """The command to run next, which shows how to keep the AOF enabled after a restart."""
+    nodes: "tuple[SwitchedOn, ...]" = ()
+    """Of a Redis Cluster, the result on each node; `facts` are then those of the first."""
+
+
+def switch_on(
+    address: Address,
+    target: str,
+    commands: Commands,
+    agree: Callable[[SwitchOnPlan], None],
+    done: Callable[[str], None],
+) -> SwitchedOn:
+    """Turn the append-only file on, and wait until it holds all data.
+
+    Args:
+        address: The server.
+        target: The server's name in messages.
+        commands: Builds the command lines that messages suggest for that server.
+        agree: Called with the plan first; if it raises, nothing is changed.
+        done: Called after each step.
+
+    Raises:
+        DataError: `data.locked`, `data.no_room`, `data.not_readable` or `data.not_writable`.
+        TargetError: `target.files_elsewhere`, `target.not_allowed`, `target.rewrite_failed`; or it
+            does not answer.
+        AccessError: The server refuses the credentials.
+    """
+    server = _Server(address, target, commands)
+    facts = server.look()
+    plan = switch_on_plan(facts, commands)
+    verify = commands.sturdis("verify")
+    if plan is None:
+        server.await_file(failures=0)
+        return SwitchedOn(facts, (), 0.0, verify)
+    agree(plan)
+    start = time.monotonic()
+    kept = tuple(_keep(facts, commands))
+    for path in kept:
+        done(f"kept      {path}")
+    if not facts.has_more:
+        server.save()
+        done("saved     a snapshot")
+    server.turn_on()
+    return SwitchedOn(facts, kept, time.monotonic() - start, verify)
+
+
+FAILURES = "aof_rewrites_consecutive_failures"
+"""The INFO field that shows a failed first rewrite, which the server would retry for ever."""
+
+
+@dataclass(frozen=True)
+class _Server:
+    """A server whose append-only file is turned on."""
+
+    address: Address
+    target: str
+    commands: Commands
+
+    def look(self) -> SwitchOnFacts:
+        with Link(self.address) as link:
+            config = {}
+            for name in ("appendonly", "dir", *FILE_NAMES):
+                reply = self._allowed(link.call("CONFIG", "GET", name))
+                if isinstance(reply, tuple) and reply:
+                    config[name] = text(reply[1])
+            info = self._info(link)
+        shows_paths = {"appendonly", "appendfilename", "dir"} <= config.keys()
+        if not servers.is_dragonfly(info) and not shows_paths:
+            self._allowed(ErrorReply("CONFIG GET does not show where the server keeps its files"))
+        if "appendonly" not in config:
+            raise TargetError(
+                "target.no_aof",
+                f"{self.target} has no append-only file",
+                why="it knows no such setting, as a Dragonfly",
+                do=f"{self.commands.sturdis('verify')}    says what that costs",
+            )
+        aof_path = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
+        if config["appendonly"] == "yes":  # nothing is replaced, so its folder need not be visible
+            return SwitchOnFacts(
+                self.target, is_on=True, place=str(aof_path), old=None, snapshot=None, free=None,
+                data=replies.number(info, "used_memory_dataset"), keys=_keys(info),
+            )  # fmt: skip
+        host = machine.of_server(info, config)
+        if isinstance(host, NotVisible):
+            raise self._elsewhere(aof_path, host)
+        if isinstance(host.disk_free, NotVisible):
+            raise self._elsewhere(aof_path, host.disk_free)
+        return self._facts(config, info, aof_path, host)
+
+    def _facts(
+        self, config: dict[str, str], info: dict[str, str], aof_path: Path, host: Machine
+    ) -> SwitchOnFacts:
+        again = self.commands.sturdis("doctor", "--append-only")
+        try:
+            old = _find(aof_path)
+            if isinstance(host.old_snapshot, NotVisible):
+                raise PermissionError(errno.EPERM, host.old_snapshot.reason)
+        except OSError as error:
+            raise DataError(
+                "data.not_readable",
+                f"this user may not look into {aof_path.parent}",
+                why=f"{error.strerror}; what the server replaces there would be lost",
+                do=f"as root or as the server's user: {again}",
+            ) from error
+        return SwitchOnFacts(
+            self.target,
+            is_on=False,
+            place=str(aof_path),
+            data=replies.number(info, "used_memory_dataset"),
+            old=old,
+            snapshot=None if wrote_snapshot(info) else host.old_snapshot,
+            keys=_keys(info),
+            free=host.disk_free if isinstance(host.disk_free, int) else None,
+            neighbours=find_neighbours(int(info["process_id"]), config, "", self.address),
+        )
+
+    def save(self) -> None:
+        """Run BGSAVE and wait. A server that is killed before its AOF is complete loads this."""
+        with Link(self.address) as link:
+            while "in progress" in text(reply := link.call("BGSAVE")):
+                self._await_save(link)
+            if isinstance(reply, ErrorReply):
+                raise self._not_written(reply.text)
+            if self._await_save(link).get("rdb_last_bgsave_status") != "ok":
+                raise self._not_written("BGSAVE failed; nothing was changed")
+
+    def _await_save(self, link: Link) -> dict[str, str]:
+        busy = {("rdb_bgsave_in_progress", "1"), ("aof_rewrite_in_progress", "1")}
+        while busy & (info := self._info(link)).items():
+            threading.Event().wait(rewrite.POLL_SECONDS)
+        return info
+
+    def turn_on(self) -> None:
+        """Enable the AOF. Disable it again if the first rewrite fails, or on Ctrl-C."""
+        try:
+            with Link(self.address) as link:
+                failures = replies.number(self._info(link), FAILURES)
+                reply = link.call("CONFIG", "SET", "appendonly", "yes")
+                if isinstance(reply, ErrorReply):
+                    raise self._not_written(reply.text)
+            self.await_file(failures)
+        except (KeyboardInterrupt, TargetError):
+            with signals.deferred(), Link(self.address) as link:
+                link.call("CONFIG", "SET", "appendonly", "no")
+            raise
+
+    def await_file(self, failures: int) -> None:
+        """Wait for the rewrite; raise if it fails. `failures` is the failure count before it."""
+        with Link(self.address) as link:
+            for info in rewrite.under_way(lambda: self._info(link)):
+                # Redis 6.2 does not count failures; it schedules the next attempt after one.
+                is_retried = FAILURES not in info and info.get("aof_rewrite_scheduled") == "1"
+                if replies.number(info, FAILURES) > failures or (
+                    is_retried and rewrite.failure(info)
+                ):
+                    break
+            if why := rewrite.failure(self._info(link)):
+                raise self._not_written(why)
+
+    def _info(self, link: Link) -> dict[str, str]:
+        return replies.parse(text(self._allowed(link.call("INFO"))))
+
+    def _allowed(self, reply: Reply) -> Reply:
+        return client.allowed(
+            reply,
+            f"{self.target} refuses a command that --append-only needs",
+            do=saving_first(
+                "use a user who may run INFO, CONFIG and BGSAVE\n"
+                + may_empty("for a managed server, turn on persistence in its provider's console"),
+                self.commands,
+            ),
+        )
+
+    def _elsewhere(self, aof_path: Path, host: NotVisible) -> TargetError:
+        again = self.commands.sturdis("doctor", "--append-only")
+        return TargetError(
+            "target.files_elsewhere",
+            f"{aof_path.parent} of {self.target} cannot be seen from here",
+            why=f"{host.reason}; if {aof_path} is there from another time, the server replaces it",
+            do=f"{self.commands.sturdis('verify')}    prints the steps for a server in a container "
+            f"or elsewhere; or, on the server's machine: {again}",
+        )
+
+    def _not_written(self, why: str) -> TargetError:
+        return TargetError(
+            "target.rewrite_failed",
+            f"{self.target} could not write all its data to the disk",
+            why=f"{why}; its append-only file is as it was before",
+            do="free disk space, or look into the server's log; then "
+            + self.commands.sturdis("doctor", "--append-only"),
+        )
+
+
+def _keys(info: dict[str, str]) -> int:
+    """Return the number of keys in the first non-empty database."""
+    by_db = {int(name[2:]): value for name, value in info.items() if re.fullmatch(r"db\d+", name)}
+    return replies.number(replies.parts(by_db[min(by_db)]), "keys") if by_db else 0
+
+
+def _find(aof_path: Path) -> OldFile | None:
+    """Return the existing AOF at this path, or None.
+
+    Raises:
+        OSError: The path cannot be read.
+    """
+    try:
+        aof_path.stat()
+    except FileNotFoundError:
+        return None
+    parts = _parts(aof_path)
+    return OldFile(str(aof_path), sum(path.stat().st_size for path in parts)) if parts else None
+
+
+def _parts(aof_path: Path) -> list[Path]:
+    return [
+        path
+        for path in (aof_path.iterdir() if aof_path.is_dir() else (aof_path,))
+        if path.is_file()
+    ]
+
+
+def _keep(facts: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
+    """Copy the old AOF and RDB files, and yield the paths of the copies.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    try:
+        if facts.old:
+            yield _copy(Path(facts.old.path))
+        if facts.snapshot:  # the server replaces it by a rename, so a hard link preserves it
+            backup = Path(facts.snapshot.copy)
+            backup.hardlink_to(facts.snapshot.path)
+            yield backup
+    except OSError as error:
+        again = commands.sturdis("doctor", "--append-only")
+        raise DataError(
+            "data.not_writable",
+            f"no copy can be made in {Path(facts.place).parent}",
+            why=f"{error.strerror}; nothing else was changed",
+            do=f"make room there, or run it as the server's user: {again}",
+        ) from error
+
+
+def _copy(old: Path) -> Path:
+    """Copy an AOF to an unused name beside it. The copy gets that name only once it is complete."""
+    backup = Path(free_copy(str(old)))
+    partial = backup.with_name(f"{backup.name}.partial")
+    shutil.rmtree(partial, ignore_errors=True)  # of a run that was killed
+    partial.mkdir(mode=0o700)
+    try:
+        for path in _parts(old):
+            with path.open("rb") as reader:
+                copies.copy_verified(reader, partial / path.name)
+        copies.give_to_owner(old, partial, *partial.iterdir())
+        files.sync_folder(partial)
+        partial.rename(backup)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    files.sync_folder(backup.parent)
+    return backup

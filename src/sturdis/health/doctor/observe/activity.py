@@ -1,0 +1,88 @@
+"""Follows workers that may be reconnecting, and reads which commands were slow."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from sturdis.access.local import clock
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import Link
+from sturdis.health.doctor.facts import Client, Reconnect, SlowCommand
+from sturdis.health.doctor.judge.connections import POLL_SECONDS, is_in_first_read, reopened_readers
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Reply, count, number, text, texts
+
+Clients = Sequence[Client] | Unseen
+
+LOOK_SECONDS = 0.5
+"""Interval between calls of CLIENT LIST."""
+
+BACK_SECONDS = 3
+"""A worker is expected to reconnect within this time after its first disconnect."""
+
+
+def follow_readers(
+    earlier: Clients, latest: Clients, look: Callable[[], Clients]
+) -> list[Reconnect]:
+    """Poll CLIENT LIST to see whether reopened blocking connections are closed again.
+
+    Polling lasts up to `POLL_SECONDS`, and is skipped if neither sample has such a connection.
+    """
+    if isinstance(earlier, Unseen) or isinstance(latest, Unseen):
+        return []
+    began = now = time.monotonic()
+    until = began + BACK_SECONDS if reopened_readers(earlier) else began
+    followed: dict[str, tuple[Client, float]] = {}  # by address: its last state, and when it opened
+    reconnects: dict[str, Reconnect] = {}
+    while not isinstance(latest, Unseen):
+        connected = {client.address for client in latest}
+        cut: dict[tuple[str, str], list[str]] = {}
+        for address, (old, _opened) in followed.items():
+            if address not in connected and is_in_first_read(old):
+                cut.setdefault((old.name, old.host), []).append(address)
+        for reader in reopened_readers(latest):
+            opened = now - (reader.age or 0)
+            if reader.address not in followed and (same := cut.get((reader.name, reader.host))):
+                reconnects.setdefault(
+                    reader.address, Reconnect(reader, opened - followed.pop(same.pop())[1])
+                )
+            if reader.address not in reconnects:
+                followed[reader.address] = reader, opened
+                until = now + BACK_SECONDS
+        if now >= min(until, began + POLL_SECONDS) or (reconnects and not followed):
+            break
+        clock.sleep(LOOK_SECONDS)
+        latest, now = look(), time.monotonic()
+    return list(reconnects.values())
+
+
+SLOW_ENTRIES = 64
+"""Newest entries of SLOWLOG that are read."""
+
+SLOW_ENTRY_BYTES = 32 * 160
+"""The server keeps 32 arguments of a command, and cuts each."""
+
+SCRIPTS = ("eval", "evalsha")
+
+
+def slow_commands(link: Link, info: Mapping[str, str]) -> list[SlowCommand]:
+    """Return the newest entries of SLOWLOG; none if it is refused. `info` has the server's time."""
+    now = number(info, "server_time_usec") / 1e6 or time.time()
+    log = link.call("SLOWLOG", "GET", budget.page(link, SLOW_ENTRIES, SLOW_ENTRY_BYTES))
+    entries = (_slow_command(entry, now) for entry in (log if isinstance(log, tuple) else ()))
+    return [entry for entry in entries if entry]
+
+
+def _slow_command(entry: Reply, now: float) -> SlowCommand | None:
+    match entry:
+        case (_id, at, microseconds, tuple() as words, *client) if words:
+            name, *arguments = texts(words) or ("",)
+            if name.lower() in SCRIPTS:  # the script, the number of keys, and the keys
+                arguments = arguments[2:] if arguments[1:2] != ["0"] else []
+            return SlowCommand(
+                age=max(0, now - count(at)),
+                seconds=count(microseconds) / 1e6,
+                command=name.lower(),
+                key=arguments[0] if arguments else "",
+                host=text(client[0]).rpartition(":")[0] if client else "",
+            )
+    return None

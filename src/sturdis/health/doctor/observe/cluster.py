@@ -1,0 +1,348 @@
+"""Collects facts about a Kubernetes deployment, and sets or removes the out-of-service taint."""
+
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import errors, logins, streams
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.pod import whole_numbers
+from sturdis.access.kubernetes.troubles import DeploymentState, container_statuses
+from sturdis.access.kubernetes.watch import archiver_pod
+from sturdis.access.reach import sentinel_pods
+from sturdis.errors import AccessError, ClusterError, TargetError
+from sturdis.health.doctor.facts import (
+    NO_POD,
+    NOT_SAMPLED,
+    VOLUME_ATTACHMENT,
+    ContainerFacts,
+    DeploymentFacts,
+    Filesystem,
+    ServerActivity,
+)
+from sturdis.health.doctor.judge import nodes
+from sturdis.health.doctor.judge.nodes import TAINT, NamedNode
+from sturdis.health.doctor.observe import reachability
+from sturdis.health.doctor.observe import server as observe_server
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.verify.cluster_target import ClusterTarget
+from sturdis.model.facts import ServerFacts, Unseen
+from sturdis.model.manifests import EVENT, NODE, POD, STATEFUL_SET, Kind, Manifest, Ref
+from sturdis.model.render import metadata, objects
+from sturdis.model.render.objects import ClusterDeployment
+from sturdis.model.spec import Spec
+
+SECONDS = 20.0
+"""Timeout of `SCRIPT` in the container."""
+
+SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
+"""Prints the block counts and block size of the file system that holds the folder $1."""
+
+
+def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> ContainerFacts | Unseen:
+    """Read the free disk space, and find outdated passwords, by exec in the server's container."""
+    command = ["sh", "-c", SCRIPT, "sh", metadata.DATA_FOLDER]
+    try:
+        ran = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
+    except ClusterError as error:
+        return errors.because(error)
+    unknown = logins.unknown(cluster, spec, ref, container)
+    stale = unknown if isinstance(unknown, Unseen) else frozenset(login.key for login in unknown)
+    return ContainerFacts(_disk(ran.out.decode(errors="replace").removeprefix("disk ")), stale)
+
+
+def _disk(output: str) -> Filesystem | Unseen:
+    match whole_numbers(output):
+        case free, blocks, unused, size:
+            # Without the blocks reserved for root, as df counts.
+            return Filesystem(free * size, (blocks - unused + free) * size)
+    return Unseen(f"stat -f in the container: {output.strip() or 'no output'}")
+
+
+ATTEMPTS = 5
+"""How often a change is tried, since controllers change a node at the same time."""
+
+
+def set_taint(cluster: Cluster, name: str) -> None:
+    """Give a node the out-of-service taint, unless it already has it.
+
+    Raises:
+        ClusterError: It is refused, or the node does not exist.
+    """
+    _change(cluster, name, lambda node: [*_others(node), TAINT])
+
+
+def remove_taint(cluster: Cluster, name: str) -> None:
+    """Remove a node's out-of-service taint, if it has one.
+
+    Raises:
+        ClusterError: It is refused, or the node does not exist.
+    """
+    _change(cluster, name, _others)
+
+
+def _others(node: Manifest) -> list[Manifest]:
+    return [taint for taint in nodes.taints(node) if taint["key"] != nodes.OUT_OF_SERVICE]
+
+
+def _change(cluster: Cluster, name: str, wanted: Callable[[Manifest], list[Manifest]]) -> None:
+    ref = Ref(NODE, name)
+    for attempt in range(ATTEMPTS):
+        node = cluster.get(ref) or {"metadata": {}, "spec": {}}
+        # A patch replaces the whole list: the version makes sure that nobody changed it meanwhile.
+        version = {"resourceVersion": node["metadata"].get("resourceVersion", "")}
+        try:
+            cluster.patch(ref, {"metadata": version, "spec": {"taints": wanted(node)}})
+        except ClusterError as error:
+            if error.code != "cluster.conflict" or attempt == ATTEMPTS - 1:
+                raise
+        else:
+            return
+
+
+ANSWER_SECONDS = reachability.ANSWER_SECONDS
+
+ON_NODE = "spec.nodeName"
+
+
+def find_node(cluster: Cluster, name: str) -> NamedNode:
+    """Look up a node by its name.
+
+    Raises:
+        ClusterError: The user may not read it.
+    """
+    node = cluster.get(Ref(NODE, name))
+    names = [] if node else [other["metadata"]["name"] for other in cluster.list(NODE)]
+    try:
+        pods: int | Unseen = len(cluster.list(POD, fields={ON_NODE: name}))
+    except ClusterError as error:
+        pods = _refused(error)
+    return NamedNode(name, node, names, pods)
+
+
+def delete_pod(cluster: Cluster, spec: Spec, uid: str, name: str = "") -> None:
+    """Delete the pod with that uid, without waiting for its node; by default the first pod.
+
+    Raises:
+        ClusterError: It is refused.
+    """
+    pod = Ref(POD, name or metadata.pod_name(spec), spec.namespace)
+    try:
+        cluster.delete(pod, uid=uid, at_once=True)
+    except ClusterError as error:
+        if error.code != "cluster.conflict":  # its successor exists already
+            raise
+
+
+class ClusterObserver:
+    """Collects facts about a deployment in a cluster, without writing.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment's spec.
+        password: The password of the ACL user `sturdis`; None: read from the spec's Secret.
+        on_node: The node given to `--node-is-off`. The pod on that node is examined instead of
+            the master, and a temporary pod may be started to PING its server.
+    """
+
+    def __init__(
+        self, cluster: Cluster, spec: Spec, password: str | None, *, on_node: str = ""
+    ) -> None:
+        self.cluster = cluster
+        self.spec = spec
+        self._password = password
+        login = kubernetes_pod.login(cluster, spec, password)
+        self._on_node = on_node
+        self._unseen: list[Unseen] = []
+        there = self._member_on(on_node) if on_node else None
+        self._serving = there or sentinel_pods.find_serving(cluster, spec, login)
+        self.place = self._serving.place
+
+    def _members(self) -> Iterator[ClusterDeployment]:
+        if metadata.is_replicated(self.spec):
+            for number in metadata.pod_numbers(self.spec):
+                yield objects.place(self.spec, number)
+
+    def _member_on(self, node: str) -> sentinel_pods.Serving | None:
+        """Return the Sentinel deployment's member whose pod, or else volume, is on a node."""
+        for place in self._members():
+            if (self.cluster.get(place.pod) or {"spec": {}})["spec"].get("nodeName") == node:
+                return sentinel_pods.Serving(place)
+        for place in self._members():
+            attached = self._attached(_there(self._get(place.claim)))
+            if isinstance(attached, Sequence) and nodes.is_attached(attached, node):
+                return sentinel_pods.Serving(place)
+        return None
+
+    def _stranded(self, facts: DeploymentFacts) -> Iterator[DeploymentFacts]:
+        """Yield the facts of the other servers' pods that are on nodes that do not report."""
+        for place in self._members():
+            pod = None if place.pod == self.place.pod else _there(self._get(place.pod))
+            node = self._node_of(pod)
+            if pod is not None and isinstance(node, dict) and nodes.is_silent(node):
+                claim = _there(self._get(place.claim))
+                yield replace(
+                    facts,
+                    state=DeploymentState(facts.state.stateful_set, pod, claim),
+                    node=node,
+                    attached=self._attached(claim),
+                    answers=self._answers(pod),
+                )
+
+    def look(self, routine: Routine | None = None) -> DeploymentFacts:
+        """Collect all facts; what the user may not read is listed as unseen.
+
+        Raises:
+            ClusterError: `cluster.no_pod`: the deployment does not exist; or the user may not read
+                the pod, or the cluster does not answer.
+        """
+        self._unseen, place = [], self.place
+        pod = self.cluster.get(place.pod)
+        node = self._node_of(pod)
+        is_silent = isinstance(node, dict) and nodes.is_silent(node)
+        container, kubelet_error = place.container, ""
+        is_running = pod is not None and _is_running(pod, container)
+        if is_running and not is_silent:
+            kubelet_error = reachability.kubelet_error(self.cluster, place.pod, container)
+        is_lost = is_silent or bool(kubelet_error)
+        owner = self._get(Ref(STATEFUL_SET, self.spec.name, self.spec.namespace))
+        claim = self._get(place.claim)
+        if pod is None and owner is None and claim is None:
+            kubernetes_pod.find_pod(self.cluster, place)  # raises cluster.no_pod
+        is_up = is_running and not is_lost
+        server, activity = self._server(routine) if is_up else (NO_POD, NOT_SAMPLED)
+        inside = look_inside(self.cluster, self.spec, place.pod, container) if is_up else NO_POD
+        all_nodes = self._seen(NODE)
+        facts = DeploymentFacts(
+            target=f"{place.pod} in namespace {place.pod.namespace} of {self.cluster.name}",
+            commands=self.cluster.commands,
+            now=datetime.now(UTC),
+            state=self._state(_there(owner), pod, _there(claim), is_lost=is_lost),
+            node=node,
+            is_set_seen=not isinstance(owner, Unseen),
+            declared=[other for other in all_nodes if nodes.is_declared(other)],
+            silent_nodes=[other for other in all_nodes if nodes.is_silent(other)],
+            attached=self._attached(_there(claim)),
+            answers=self._answers(pod) if is_silent and pod is not None else False,
+            server=server,
+            activity=activity,
+            log=self._log(pod) if is_up and pod else "",
+            inside=inside,
+            kubelet_error=kubelet_error,
+        )
+        stranded = () if self._on_node else tuple(self._stranded(facts))
+        return replace(facts, stranded=stranded, unseen=tuple(self._unseen))
+
+    def _state(
+        self, owner: Manifest | None, pod: Manifest | None, claim: Manifest | None, *, is_lost: bool
+    ) -> DeploymentState:
+        return DeploymentState(
+            owner,
+            pod,
+            claim,
+            tuple(self._seen(EVENT, self.spec.namespace)),
+            # reading a log through a silent node would wait for a timeout
+            {} if pod is None or is_lost else kubernetes_pod.logs(self.cluster, pod),
+            self._archiver(),
+        )
+
+    def _archiver(self) -> Manifest | None:
+        try:
+            return archiver_pod(self.cluster, self.spec) if self.spec.archive.store else None
+        except ClusterError as error:
+            self._unseen.append(_refused(error))
+            return None
+
+    def _node_of(self, pod: Manifest | None) -> Manifest | Unseen | None:
+        name = None if pod is None else pod["spec"].get("nodeName")
+        if not name:
+            return None
+        try:
+            return self.cluster.get(Ref(NODE, name))
+        except ClusterError as error:
+            return _refused(error)
+
+    def _get(self, ref: Ref) -> Manifest | Unseen | None:
+        try:
+            return self.cluster.get(ref)
+        except ClusterError as error:
+            self._unseen.append(_refused(error))
+            return self._unseen[-1]
+
+    def _seen(self, kind: Kind, namespace: str | None = None) -> list[Manifest]:
+        try:
+            return self.cluster.list(kind, namespace)
+        except ClusterError as error:
+            self._unseen.append(_refused(error))
+            return []
+
+    def _attached(self, claim: Manifest | None) -> Sequence[Manifest] | Unseen:
+        volume = ((claim or {}).get("spec") or {}).get("volumeName")
+        try:
+            attachments = self.cluster.list(VOLUME_ATTACHMENT)
+        except ClusterError as error:
+            return _refused(error)
+        return [attachment for attachment in attachments if _volume_of(attachment) == volume]
+
+    def _answers(self, pod: Manifest) -> bool | Unseen:
+        return reachability.answers(self.cluster, self.spec, pod, may_start_pod=bool(self._on_node))
+
+    def _server(
+        self, routine: Routine | None
+    ) -> tuple[ServerFacts | Unseen, ServerActivity | Unseen]:
+        try:
+            with ClusterTarget(
+                self.cluster,
+                self.spec,
+                self._password,
+                read_only=True,
+                serving=self._serving,
+                known=routine.known if routine else None,
+            ) as target:
+                facts = target.observe()
+                is_unseen = isinstance(facts.info, Unseen)
+                return facts, NOT_SAMPLED if is_unseen else _watched(target, routine)
+        except ClusterError as error:
+            return _refused(error), NOT_SAMPLED
+
+    def _log(self, pod: Manifest) -> str:
+        return kubernetes_pod.log(
+            self.cluster, pod, self.place.container, lines=kubernetes_pod.LAST_LINES
+        )
+
+
+def _there(manifest: Manifest | Unseen | None) -> Manifest | None:
+    return manifest if isinstance(manifest, dict) else None
+
+
+def _is_running(pod: Manifest, container: str) -> bool:
+    return any(
+        status["name"] == container and "running" in (status.get("state") or {})
+        for status in container_statuses(pod)
+    )
+
+
+def _volume_of(attachment: Manifest) -> str:
+    return str((attachment["spec"].get("source") or {}).get("persistentVolumeName"))
+
+
+def _refused(error: ClusterError) -> Unseen:
+    """Return why something could not be read.
+
+    Raises:
+        ClusterError: `error` itself, if its code is `cluster.unreachable` or `cluster.denied`.
+    """
+    if error.code in {"cluster.unreachable", "cluster.denied"}:
+        raise error
+    return errors.because(error)
+
+
+def _watched(target: ClusterTarget, routine: Routine | None) -> ServerActivity | Unseen:
+    """Sample the server through the forwarded port."""
+    try:
+        with target.explained():
+            return observe_server.watch_server(target.address, routine=routine)
+    except (ClusterError, TargetError, AccessError) as error:
+        return errors.because(error)

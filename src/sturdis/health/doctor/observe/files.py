@@ -1,0 +1,319 @@
+"""Checks the append-only file in a data folder for damage, even while a server writes to it.
+
+Nothing is changed, and nothing is locked that a server needs. Of a running server each file is read
+up to the size that it had, and its last one may end in the middle of a write.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from sturdis.access.local import aof_guard, data_folder, files
+from sturdis.access.local.data_folder import AOF_FOLDER, is_of_the_system
+from sturdis.access.local.survey import survey
+from sturdis.errors import DataError
+from sturdis.health.doctor.judge import data
+from sturdis.health.doctor.judge.data import DataFiles, LoadRefusal, is_damage
+from sturdis.model import servers
+from sturdis.model.aof import forms, guard
+from sturdis.model.aof import scan as scans
+from sturdis.model.aof.forms import FolderSurvey, StoredData
+from sturdis.model.aof.manifest import Manifest
+from sturdis.model.aof.scan import Scan, Tail
+from sturdis.model.facts import NotVisible, Unseen
+
+if TYPE_CHECKING:
+    from sturdis.model.rdb.checksum import Verdict
+
+SECONDS = 8.0
+"""Time limit for reading a folder; enough for 300 to 600 MB of incremental files."""
+
+BYTES_PER_SECOND = 200 << 20
+"""Assumed disk throughput, to decide whether a base file can be checksummed in time."""
+
+RECORD_BYTES_PER_SECOND = 10 << 20
+"""Assumed speed of parsing a base file. It is a tenth of the real speed, to leave most of the time
+for the incremental files."""
+
+STALE_SECONDS = 300
+"""A temporary file counts as left over once it has not been modified for this long."""
+
+AGAIN_SECONDS = 0.2
+"""Delay before rereading a live file whose tail looks corrupt."""
+
+TRIES = 3
+"""Maximum number of attempts, since a rewrite may replace the files during the read."""
+
+NOT_HERE = NotVisible("the server's files are not on this machine, or not in that folder")
+
+
+class _MovedError(Exception):
+    """A rewrite replaced the files while they were read."""
+
+
+@dataclass
+class _Reading:
+    """The deadline and the accumulated results of reading one data folder."""
+
+    until: float
+    unread: int = 0
+    torn: str = ""
+    problems: list[LoadRefusal] = field(default_factory=list)
+    wrong_bytes: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def add(self, error: DataError) -> None:
+        """Add a reason why no server would start."""
+        self.problems.append(LoadRefusal(error.code, error.what, error.why))
+
+
+def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
+    """Check a folder that the user named, whether it has an RDB, a single or a multi-part AOF."""
+    try:
+        contents = survey(folder)
+        files = _look_into(folder, contents)
+    except OSError as error:
+        return Unseen(f"{error.filename or folder}: {error.strerror}")
+    if isinstance(files, DataFiles) and forms.passed_over(contents):
+        return replace(files, passed_over=contents)
+    if contents.server is None or contents.server.has_file:
+        return files
+    if not isinstance(files, DataFiles):
+        files = DataFiles(str(folder), is_live=True)
+    return replace(files, unsaved=contents)
+
+
+def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible | Unseen:
+    is_live = contents.server is not None or data_folder.is_held(folder / data_folder.LOCK)
+    manifests = [item.name for item in contents.data if item.is_led]
+    parts = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
+    if forms.USUAL in manifests or (parts and not manifests):
+        files = look(folder, is_live=is_live)
+        newer = "" if is_live else forms.newer_beside(contents)
+        if isinstance(files, DataFiles) and not is_live:
+            notes = filter(None, (newer, _damaged_beside(folder / guard.SNAPSHOT)))
+            return replace(files, notes=(*files.notes, *notes))
+        return files
+    if contents.newest and not contents.newest.is_led and guard.MANIFEST not in contents.names:
+        return _look_at_other_form(folder, contents, contents.newest, is_live=is_live)
+    names = {name for name in contents.names if not is_of_the_system(name)}
+    return Unseen(data.no_data_folder(str(folder.absolute()), names, manifests))
+
+
+def _damaged_beside(snapshot: Path) -> str:
+    """Return a note if a snapshot beside the append-only file does not load; else ""."""
+    is_readable = snapshot.is_file() and os.access(snapshot, os.R_OK)
+    if not is_readable or not 0 < snapshot.stat().st_size < SECONDS * BYTES_PER_SECOND:
+        return ""
+    if aof_guard.verify_rdb(snapshot).intact:
+        return ""
+    return (
+        f"{snapshot.name} is damaged, and a server without an append-only file fails on it: start "
+        f"it with --appendonly yes, which loads {guard.FOLDER} instead"
+    )
+
+
+def _look_at_other_form(
+    folder: Path, contents: FolderSurvey, newest: StoredData, *, is_live: bool
+) -> DataFiles:
+    reading = _Reading(time.monotonic() + SECONDS)
+    _read_base(folder / newest.name, reading, is_live=is_live, is_last=True)
+    command = forms.conversion(str(folder), newest)
+    note = data.other_form(
+        newest.name, "" if is_live else f"{forms.look_first(contents)}\n{command}"
+    )
+    return DataFiles(
+        str(folder), is_live, tuple(reading.problems), reading.torn, reading.unread,
+        wrong_bytes=reading.wrong_bytes, conversion=command, notes=(*reading.notes, note),
+    )  # fmt: skip
+
+
+def look(
+    folder: Path, *, is_live: bool, parts: str = AOF_FOLDER, seconds: float = SECONDS
+) -> DataFiles | NotVisible | Unseen:
+    """Check the multi-part append-only file in `folder`.
+
+    Args:
+        folder: The data folder.
+        is_live: Whether a server runs on it.
+        parts: The folder in it with the append-only file.
+        seconds: The time limit.
+    """
+    try:
+        for _ in range(TRIES):
+            try:
+                return _look(folder, folder / parts, is_live=is_live, seconds=seconds)
+            except (_MovedError, FileNotFoundError):
+                if not (folder / parts / guard.MANIFEST).exists():
+                    return NOT_HERE
+    except OSError as error:
+        return Unseen(f"the files of the server: {error.filename or folder}: {error.strerror}")
+    return Unseen(f"{folder}: rewrites replaced its files while they were read")
+
+
+def _look(folder: Path, parts: Path, *, is_live: bool, seconds: float) -> DataFiles:
+    reading = _Reading(time.monotonic() + seconds)
+    stale = [(item, item.stat()) for item in _stale(folder, parts)] if not is_live else _old(parts)
+    shown = tuple(str(path) for path, _stat in stale)
+    size = sum(stat.st_size for _path, stat in stale)
+    before = _manifest_text(parts)
+    try:
+        manifest = aof_guard.read_manifest(folder, parts)
+    except DataError as error:
+        if is_live and _manifest_text(parts) != before:
+            raise _MovedError from error
+        problem = LoadRefusal(error.code, error.what, error.why)
+        return DataFiles(str(folder), is_live, (problem,), stale=shown, stale_bytes=size)
+    if manifest is not None:
+        _read(parts, manifest, reading, is_live=is_live)
+        if is_live and aof_guard.read_manifest(folder, parts) != manifest:
+            raise _MovedError
+    problems = tuple(reading.problems)
+    return DataFiles(
+        str(folder), is_live, problems, reading.torn, reading.unread, shown, size,
+        wrong_bytes=reading.wrong_bytes, notes=reading.notes,
+    )  # fmt: skip
+
+
+def _manifest_text(parts: Path) -> bytes:
+    path = parts / guard.MANIFEST
+    return files.read_small(path) if path.exists() else b""
+
+
+def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) -> None:
+    """Read all files that a start would load."""
+    if manifest.base is not None:
+        path = parts / os.fsdecode(manifest.base.name)
+        _read_base(path, reading, is_live=is_live, is_last=not manifest.increments)
+    reading.notes.append(data.FRAMES_READ)
+    for entry in manifest.increments:
+        is_last = entry is manifest.increments[-1]
+        path = parts / os.fsdecode(entry.name)
+        scan = _scan(path, reading)
+        if is_live and is_last and scan is not None and scan.tail is Tail.CORRUPT:
+            threading.Event().wait(AGAIN_SECONDS)
+            again = _scan(path, reading)
+            if again is None or again.safe_end > scan.safe_end:
+                continue  # it was a write under way, of a value that looks like commands
+        _judge(path, scan, reading, is_live=is_live, is_last=is_last)
+
+
+def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -> None:
+    """Check a base file: the checksum of its RDB part, if any, and then its commands."""
+    size = path.stat().st_size
+    if size > (reading.until - time.monotonic()) * BYTES_PER_SECOND:
+        reading.unread += size
+        return
+    start = 0
+    with path.open("rb") as file:
+        is_rdb = servers.format_of(file.read(servers.HEAD_BYTES)) is not None
+    if is_rdb:
+        verdict = aof_guard.verify_rdb(path)
+        if not verdict.intact:
+            reading.add(guard.lost_base(str(path), verdict.problem))
+            return
+        start = verdict.end
+        reading.notes.extend(_base_notes(path, verdict, reading))
+    elif path.suffix == ".rdb":
+        reading.add(guard.lost_base(str(path)))
+        return
+    _judge(path, _scan(path, reading, start), reading, is_live=is_live, is_last=is_last)
+
+
+def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[str]:
+    """Yield notes on how thoroughly an apparently intact RDB was checked."""
+    if verdict.checksum is verdict.checksum.RIGHT:
+        yield data.BASE_READ
+    elif not verdict.unchecked:
+        yield data.BASE_WITHOUT_CHECKSUM
+    has_time = verdict.end < (reading.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
+    if (verdict.unchecked or has_time) and (why := aof_guard.find_unreadable(path, verdict)):
+        yield f"{path} was written by a newer server, and its records were not checked: {why}"
+    elif verdict.unchecked:
+        yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"
+
+
+def _judge(
+    path: Path, scan: Scan | None, reading: _Reading, *, is_live: bool, is_last: bool
+) -> None:
+    if scan is None or not is_damage(scan, is_live=is_live, is_last=is_last):
+        return
+    try:
+        cut = aof_guard.decide_cut(path, scan, last=is_last)
+    except DataError as error:
+        reading.add(error)
+        return
+    if cut is None:
+        return
+    description = f"{cut.size} bytes behind byte {cut.offset} of {path}: {cut.tail.value}"
+    if is_live:  # zero bytes, which no write leaves while it is under way
+        reading.problems.append(
+            LoadRefusal("data.corrupt", description, "the server writes on behind them")
+        )
+    else:
+        reading.torn = description
+
+
+def _scan(path: Path, reading: _Reading, start: int = 0) -> Scan | None:
+    """Parse a file as Redis would, and record a corrupt byte that Redis would skip."""
+    scan = _scan_once(path, reading, start, strict=True)
+    if scan is None or scan.tail is not Tail.CORRUPT:
+        return scan
+    as_read = _scan_once(path, reading, start, strict=False)
+    if as_read is None or as_read.fault > scan.fault:
+        reading.wrong_bytes.append(f"byte {scan.fault} of {path}")
+    return as_read
+
+
+def _scan_once(path: Path, reading: _Reading, start: int, *, strict: bool) -> Scan | None:
+    """Read a file from `start` up to the size that it has now.
+
+    Return None if time ran out before the end and no corruption was found.
+    """
+    with path.open("rb", buffering=0) as file:
+        file.seek(start)
+        size = os.fstat(file.fileno()).st_size - start
+        read = 0
+
+        def chunks() -> Iterator[bytes]:
+            nonlocal read
+            while read < size and time.monotonic() < reading.until:
+                chunk = file.read(min(aof_guard.CHUNK, size - read))
+                if not chunk:
+                    return
+                read += len(chunk)
+                yield chunk
+
+        scan = scans.scan(chunks(), strict=strict).behind(start)
+    if read < size:
+        reading.unread += size - read
+        return scan if scan.tail is Tail.CORRUPT else None
+    return scan
+
+
+def _stale(folder: Path, parts: Path) -> list[Path]:
+    return [
+        item / name for item in (folder, parts) for name in guard.stale(aof_guard.names_in(item))
+    ]
+
+
+def _old(parts: Path) -> list[tuple[Path, os.stat_result]]:
+    """Return temporary files of a running server that it no longer writes to.
+
+    A running rewrite's file is named after its pid and modified constantly. Both are checked,
+    because a server in a container has a different pid on the host.
+    """
+    stale = []
+    recent = time.time() - STALE_SECONDS
+    for path in _stale(parts.parent, parts):
+        stat = path.stat()
+        pid = path.stem.rpartition("-")[2]
+        if stat.st_mtime < recent and not (pid.isdecimal() and Path("/proc", pid).exists()):
+            stale.append((path, stat))
+    return stale

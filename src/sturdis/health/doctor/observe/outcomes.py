@@ -1,0 +1,169 @@
+"""Reads the failed set, older events and Bull's channels, and finds jobs that were added twice.
+
+The cost grows with the number of jobs, so the rounds of `watch` leave all of this out.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from itertools import chain, islice, takewhile
+from string import digits
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import failed, reader, schedulers
+from sturdis.access.bullmq.follow import Subscription, may_subscribe
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import LINK_SECONDS, Link, RefusedError, ask
+from sturdis.errors import AccessError, TargetError
+from sturdis.health.doctor import twins
+from sturdis.health.doctor.facts import Published, QueueSamples
+from sturdis.health.doctor.history import History
+from sturdis.health.doctor.judge.outcomes import STALLED
+from sturdis.health.doctor.observe import history as observe_history
+from sturdis.model import providers
+from sturdis.model.bullmq.failures import FailedJob, failed_job, grouped
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.replies import count, strings, text
+
+FAILURE_SECONDS, TWIN_SECONDS = 3.0, 1.0
+"""Time limits, over all queues, for reading failures, and for each of the other tasks."""
+
+ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
+"""Budget of failed jobs to read, divided among the queues, and the minimum per queue."""
+
+ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
+"""Budget of jobs per state to compare for duplicates, and its bounds per queue."""
+
+MAX_SUBSCRIPTIONS = SCHEDULERS = 20
+
+GROWING_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
+
+PUBLISHED_STALL = "job stalled more than maxStalledCount"
+"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
+
+
+class Listener(AbstractContextManager["Listener"]):
+    """Subscribes to Bull's outcome channels, the only trace of jobs that are removed at once."""
+
+    def __init__(self, link: Link, snapshots: Sequence[QueueSnapshot]) -> None:
+        self._subscription: Subscription | None = None
+        self._queues: list[Queue] = []
+        # Databases share their channels, so a name that two of them have cannot be told apart.
+        uses = Counter(snapshot.queue.base for snapshot in snapshots)
+        of_bull = [
+            snapshot
+            for snapshot in snapshots
+            if snapshot.is_of_bull and snapshot.counter and uses[snapshot.queue.base] == 1
+        ]
+        of_bull.sort(key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter))
+        if of_bull and may_subscribe(link):
+            with suppress(AccessError, RefusedError, TargetError):
+                self._subscription = Subscription(Link(link.address, life_seconds=LINK_SECONDS))
+                for snapshot in of_bull[:MAX_SUBSCRIPTIONS]:
+                    self._subscription.add(snapshot.queue)
+                    self._queues.append(snapshot.queue)
+        self._began = time.monotonic()
+
+    def __exit__(self, *_error: object) -> None:
+        if self._subscription:
+            self._subscription.link.close()
+
+    def published(self) -> dict[Queue, Published]:
+        """Return the completions and failures received so far, for each subscribed queue."""
+        if not (self._subscription and self._queues):
+            return {}
+        completed: Counter[Queue] = Counter()
+        failures: dict[Queue, list[FailedJob]] = {queue: [] for queue in self._queues}
+        try:
+            for queue, event in self._subscription.receive():
+                if event.kind == "completed":
+                    completed[queue] += 1
+                elif event.kind == "failed":
+                    error = STALLED if text(event.detail) == PUBLISHED_STALL else text(event.detail)
+                    failures[queue].append(failed_job(text(event.job or b""), 0, error))
+        except TargetError:
+            return {}
+        seconds = time.monotonic() - self._began
+        return {queue: Published(seconds, completed[queue], failures[queue]) for queue in failures}
+
+
+def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSamples, ...]:
+    """Add failures and duplicate jobs to the samples of as many queues as there is time for."""
+    by_queue = {sample.queue: sample for sample in samples}
+    now_ms = observe_history.server_ms(link)
+    failing = [sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)]
+    failing.sort(key=lambda sample: -sample.failed_jobs)
+    keeping = sum(sample.failed_jobs > 0 for sample in samples)
+    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, keeping))
+    limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
+    end = time.monotonic() + FAILURE_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, failing):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
+            by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, end)
+    used = [sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1]
+    limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(used)))
+    limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
+    end = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, used):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
+            adds = _adds(link, sample.queue, limit, end)
+            by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
+    end = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < end, [*by_queue.values()]):
+        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
+            by_queue[sample.queue] = with_vitals(link, sample)
+    return tuple(by_queue.values())
+
+
+def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
+    """Add the largest field of the first job in each state, and the next schedulers."""
+    history, queue = sample.history, sample.queue
+    if history is None:
+        return sample
+    states = (history.active, history.waiting, history.delayed, history.completed, history.failed)
+    fields = [(field, job.id) for state in states for job in state[:1] for field in GROWING_FIELDS]
+    sizes = ask(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
+    measured = ((count(size), *field) for size, field in zip(sizes, fields, strict=True))
+    sample = replace(sample, largest=max(measured, default=None))
+    if not any(job.is_scheduled for job in history.pending):
+        return sample
+    (members,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, SCHEDULERS - 1)])
+    pairs = schedulers.read(link, queue, strings(members))
+    prefixes = [(scheduler, text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
+    return replace(sample, schedulers=prefixes)
+
+
+def _has_unread_failures(sample: QueueSamples) -> bool:
+    """Return whether older, unread events may be the only record of a queue's failed jobs."""
+    history = sample.history
+    if history is None or sample.after.events <= len(history.events):
+        return False
+    jobs = (*history.pending, *history.completed)
+    return any(job.drops_failure for job in jobs) or not (jobs or sample.failed_jobs)
+
+
+def _with_failures(
+    link: Link, sample: QueueSamples, limit: int, now_ms: int, end: float
+) -> QueueSamples:
+    if sample.failed_jobs:
+        jobs = failed.newest(link, sample.queue, limit, now_ms)
+        in_time = takewhile(lambda _job: time.monotonic() < end, jobs)
+        sample = replace(sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), in_time)))
+    if _has_unread_failures(sample):
+        events = observe_history.all_events(link, sample.after, now_ms)
+        sample = replace(sample, failed_in_events=History(events).failures)
+    return sample
+
+
+def _adds(link: Link, queue: Queue, limit: int, end: float) -> Iterator[twins.Add]:
+    """Yield the newest jobs of each state, until a time of the monotonic clock."""
+    listed = [("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")]
+    parts = ("completed", "delayed", "prioritized", "failed")
+    scored = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
+    ids = dict.fromkeys(job for reply in ask(link, [*listed, *scored]) for job in strings(reply))
+    for jobs in reader.read_fields(link, queue, list(ids), twins.FIELDS):
+        yield from filter(None, (twins.add_of(job.id, job.fields) for job in jobs))
+        if time.monotonic() >= end:
+            return

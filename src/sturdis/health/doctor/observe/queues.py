@@ -1,0 +1,535 @@
+"""Samples BullMQ's queues: all of them twice, and the jobs of the busiest."""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import islice
+
+from msgspec.structs import asdict, replace
+
+from sturdis.access.bullmq import events, queues
+from sturdis.access.bullmq.known_queues import KnownQueues
+from sturdis.access.bullmq.queues import FoundQueues
+from sturdis.access.bullmq.search import QueueSearch, search_queues
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask, ask_each
+from sturdis.errors import OutputError
+from sturdis.health.doctor.facts import (
+    OVERDUE_SECONDS,
+    Failures,
+    KeyCheck,
+    QueueSample,
+    QueueSamples,
+    Standstill,
+)
+from sturdis.health.doctor.observe import history as observe_history
+from sturdis.health.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
+from sturdis.health.doctor.observe.history import seconds_left
+from sturdis.health.doctor.observe.outcomes import Listener, with_outcomes
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.model import providers
+from sturdis.model.bullmq import keys
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.failures import error_line
+from sturdis.model.bullmq.keys import STATES, Numbers, is_marker
+from sturdis.model.bullmq.queues import FINISHED, MemoryShare, Queue, QueueSnapshot, unfinished
+from sturdis.model.facts import Unseen
+from sturdis.model.replies import Command, Reply, count, text, texts
+from sturdis.queues.check.run import Budget, can_measure, check
+from sturdis.text.units import listed
+
+SEARCH_SECONDS = 5.0
+"""Time limit of the SCAN for queues in all databases; about ten million keys at low latency."""
+
+LOOK_SECONDS = 8.0
+"""Approximate time limit for the first snapshot of all queues. An idle machine reads 5,000 queues
+in 3 s."""
+
+SAMPLED = 2_000
+"""Number of random keys sampled per database, to find job ids and keys outside queues."""
+
+LATER_SAMPLES, LATER_SECONDS = 5, 20.0
+"""Maximum number of extra samples of a queue that has only just stopped or grown, and the time
+after which no further sample starts."""
+
+QUEUES = 100
+"""Number of queues whose jobs are sampled in one pipeline."""
+
+SAMPLE_SECONDS = 2.0
+"""Longest time for sampling the jobs of a database."""
+
+FAILED = 10
+"""Minimum number of failed jobs for which a failure rate is computed."""
+
+FAILING = 100
+"""Maximum number of queues whose failure rate is taken from their events."""
+
+LAST_EVENTS = 200
+"""Number of events from which a failure rate is computed; about 50 jobs."""
+
+ACTIVE = 200
+"""Active jobs of a queue that are sampled."""
+
+ENDS = 200
+"""Jobs that are sampled at each end of the waiting list."""
+
+TOP = 10
+"""Newest finished jobs of a queue whose ids are read."""
+
+COMPARISONS = 2_000_000
+"""Unused, like `LISTS` and `SORTED`; released programs may import them."""
+
+CHECKED = Budget(seconds=3, keys=20_000)
+"""Time and keys that `doctor` spends on `queues check`."""
+
+CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
+"""The smaller budget for `queues check` in a round of `watch`."""
+
+SMALL_SERVER = 5_000
+"""On a server with at most this many keys, `watch` checks all keys instead of a sample."""
+
+CHECKED_FULLY = Budget(seconds=15)
+
+CHECKED_IF_BILLED = Budget(seconds=3, keys=200, first_pages=True)
+
+LATE_MS = OVERDUE_SECONDS * 1000
+
+LISTS = ("wait", "paused", "active")
+"""States that are kept as lists, in the order in which a job passes through them."""
+
+SORTED = tuple(state.part for state in STATES if state.count == "ZCARD")
+
+REPEATED = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
+"""The key of a repeatable job before BullMQ 6: name, id, end, time zone, pattern or interval."""
+
+
+def search(
+    link: Link, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+) -> QueueSearch:
+    """Search the databases of one server for queues.
+
+    Raises:
+        RefusedError: The user may not run a command; so do the other functions here.
+    """
+    sample = providers.sample_size(link.address, budget.page(link, SAMPLED))
+    return search_queues(
+        link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, late_ms=LATE_MS,
+        one_node=True, known=known,
+    )  # fmt: skip
+
+
+def find_queues(link: Link) -> list[FoundQueues]:
+    """Return the databases of `search`, without its coverage."""
+    return list(search(link).databases)
+
+
+def check_sample(
+    link: Link,
+    found: QueueSearch,
+    names: Collection[Queue] | None = None,
+    routine: Routine | None = None,
+) -> tuple[KeyCheck | Unseen, Sequence[MemoryShare] | Unseen]:
+    """Return what `queues check` finds in a sample of the keys, and what uses the memory.
+
+    With `names`, only these queues are checked, and the memory is as it was last measured.
+    """
+    known = routine.known.on(link) if routine and routine.known else None
+    shares = known.shares if known else ()
+    if names is not None and not names:
+        return KeyCheck(gaps=["no keys were checked"]), shares
+    is_measured = names is None and can_measure(link)
+    budget = CHECKED
+    if routine and routine.repeats:
+        is_small = found.coverage.keys <= SMALL_SERVER
+        budget = replace(CHECKED_AGAIN, keys=CHECKED.keys) if is_small else CHECKED_AGAIN
+    if routine and routine.checks_all_keys:
+        budget = CHECKED_FULLY
+    if providers.bills_commands(link.address):
+        budget = CHECKED_IF_BILLED
+    try:
+        report = check(
+            link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
+        )
+    except (RefusedError, OutputError) as error:
+        unseen = Unseen(error.what if isinstance(error, OutputError) else str(error))
+        return unseen, unseen
+    gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
+    if names is None:
+        shares = report.shares if is_measured else Unseen("MEMORY USAGE is refused")
+    if known:
+        known.shares = shares
+    return KeyCheck(report.problems, gaps, report.examined), shares
+
+
+def left_out(
+    databases: Sequence[FoundQueues],
+    samples: Sequence[QueueSamples],
+    coverage: Coverage | None = None,
+) -> str:
+    """Describe what was skipped for lack of time or permission; empty if nothing was."""
+    coverage = coverage or Coverage(
+        keys=sum(database.total for database in databases),
+        keys_searched=sum(database.searched for database in databases),
+        unread=sum(len(database.left_out) for database in databases),
+    )
+    parts = [] if coverage.is_complete else [f"there may be more queues: {coverage}"]
+    samples = [sample for sample in samples if sample.is_examined]
+    if unsampled := sum(sampled.before.active is None for sampled in samples):
+        sampled = len(samples) - unsampled
+        parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
+    elif unread := [
+        sample.name for sample in samples if sample.history is None and _is_used(sample.after)
+    ]:
+        parts.append(
+            f"the recent events and jobs of {listed(unread, 3)} were not read, for lack of time, "
+            "permission or free memory on the server"
+        )
+    return "; ".join(parts)
+
+
+def watch_some(
+    link: Link,
+    found: QueueSearch,
+    names: Collection[Queue] | None,
+    wait: Callable[[], None],
+    *,
+    repeats: bool = False,
+) -> tuple[QueueSamples, ...]:
+    """Sample the named queues, or all if `names` is None. The others keep their one snapshot."""
+    if names is None:
+        return watch_queues(link, found.databases, wait, repeats=repeats)
+    narrowed = (
+        replace(
+            database, queues=tuple(sample for sample in database.queues if sample.queue in names)
+        )
+        for database in found.databases
+    )
+    databases = [database for database in narrowed if database.queues]
+    examined = watch_queues(link, databases, wait, repeats=repeats) if databases else ()
+    others = (QueueSample(**asdict(sample)) for sample in found.queues if sample.queue not in names)
+    return *examined, *(QueueSamples(sample, sample, is_examined=False) for sample in others)
+
+
+def watch_queues(
+    link: Link, databases: Sequence[FoundQueues], wait: Callable[[], None], *, repeats: bool = False
+) -> tuple[QueueSamples, ...]:
+    """Sample the queues before and after `wait`; `repeats` is as for `Routine`.
+
+    A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
+    worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
+    """
+    end = time.monotonic() + LATER_SECONDS
+    watches = [(database.db, _watch(link, database, repeats=repeats)) for database in databases]
+
+    def sample() -> Iterator[QueueSamples]:
+        for db, watch in watches:
+            with keyspace.selected(link, db):
+                yield from next(watch)
+
+    def settled() -> tuple[QueueSamples, ...]:
+        tuple(sample())
+        wait()
+        samples = tuple(sample())
+        for _later in range(LATER_SAMPLES):
+            if time.monotonic() > end or not any(sampled.may_settle for sampled in samples):
+                break
+            wait()
+            samples = tuple(sample())
+        return samples
+
+    if repeats:
+        return settled()
+    with Listener(
+        link, [snapshot for database in databases for snapshot in database.queues]
+    ) as listener:
+        samples, published = settled(), listener.published()
+    return with_outcomes(
+        link, [replace(sampled, published=published.get(sampled.queue)) for sampled in samples]
+    )
+
+
+def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequence[QueueSamples]]:
+    """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
+    before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
+    # The search may be seconds old, and rates need the time between the samples.
+    moving = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]
+    before |= _look(link, moving)
+    began = time.monotonic()
+    jobs = _sample_busiest(link, database, before)
+    failures = _failures(link, database.queues)
+    yield ()
+    settled: list[QueueSamples] = []
+    while True:
+        now = time.monotonic()
+        seconds = dict.fromkeys(moving, now - began)
+        samples = [
+            replace(
+                sampled,
+                failures=failures.get(sampled.queue),
+                seconds=seconds.get(sampled.queue, 0.0),
+            )
+            for sampled in _sample_again(link, before, jobs, repeats=repeats)
+        ]
+        yield [*settled, *samples]
+        settled += [sampled for sampled in samples if not sampled.may_settle]
+        before = {sampled.queue: sampled.after for sampled in samples if sampled.may_settle}
+        moving, began = list(before), now
+
+
+def _sample_again(
+    link: Link,
+    before: Mapping[Queue, QueueSample],
+    jobs: Mapping[Queue, Sequence[str]],
+    *,
+    repeats: bool,
+) -> list[QueueSamples]:
+    """Sample the queues again. Jobs are checked only for the queues that are keys of `jobs`."""
+    if not before:
+        return []
+    again = {
+        name: None
+        for name, snapshot in before.items()
+        if name in jobs or unfinished(snapshot.counts)
+    }
+    after = {queue: sample for queue, sample in before.items() if queue not in again}
+    after |= _look(link, tuple(again))
+    used = sorted(
+        filter(_is_used, after.values()), key=lambda snapshot: -unfinished(snapshot.counts)
+    )
+    try:
+        histories = observe_history.read(link, used, repeats=repeats)
+    except RefusedError:  # `left_out` says so; the samples are still worth judging
+        histories = {}
+    sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
+    while batch := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
+        after |= _sample_jobs(link, after, batch)
+    samples = [
+        QueueSamples(before[queue], sample, history=histories.get(queue))
+        for queue, sample in after.items()
+    ]
+    return _explained(link, samples)
+
+
+def _look(link: Link, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
+    snapshots = queues.look(link, names, late_ms=LATE_MS)
+    return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in snapshots}
+
+
+def _is_used(queue: QueueSnapshot) -> bool:
+    return bool(queue.events or any(queue.counts.values()))
+
+
+def _sample_busiest(
+    link: Link, database: FoundQueues, samples: dict[Queue, QueueSample]
+) -> dict[Queue, list[str]]:
+    """Sample the jobs of as many queues as there is time for, and add them to `samples`.
+
+    Returns:
+        For each of these queues the ids of jobs in the sample of all keys.
+    """
+    end = time.monotonic() + SAMPLE_SECONDS
+    busiest = sorted(database.queues, key=lambda snapshot: -unfinished(snapshot.counts))
+    jobs = _jobs_among(database.sample, [snapshot.queue for snapshot in busiest])
+    sampled: dict[Queue, list[str]] = {}
+    remaining = iter(jobs.items())
+    while time.monotonic() < end and (batch := dict(islice(remaining, QUEUES))):
+        samples |= _sample_jobs(link, samples, batch)
+        sampled |= batch
+    return sampled
+
+
+def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Failures]:
+    """Return how many jobs failed, for queues with at least a few such jobs."""
+    failing = [snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= FAILED]
+    failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
+    last = ask(
+        link,
+        (("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing),
+    )
+    now_ms = observe_history.server_ms(link)
+    ended = [entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last]
+    names = [candidate.queue for candidate in failing[:FAILING]]
+    reads = [
+        ("HGET", queue.key(job), "failedReason")
+        for queue, (job, _at) in zip(names, ended, strict=False)
+    ]
+    reasons, latest = iter(budget.call_all(link, reads)), events.newest(link, names, LAST_EVENTS)
+    failures = {}
+    for candidate, (_job, failed_ms) in zip(failing, ended, strict=True):
+        reason, kinds = (
+            next(reasons, None),
+            Counter(event.kind for event in next(latest, None) or ()),
+        )
+        failed, finished = kinds["failed"], kinds["failed"] + kinds["completed"]
+        if finished < FAILED:  # no or few events: judge by all jobs that were ever added
+            failed = candidate.counts["failed"]
+            finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
+        error = error_line(text(reason)) if isinstance(reason, bytes) else ""
+        failures[candidate.queue] = Failures(
+            failed, finished, _since(count(failed_ms), now_ms), error
+        )
+    return failures
+
+
+def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:
+    """Add `Standstill` details to the queues that do not move or have unlocked active jobs."""
+    stuck = [sampled for sampled in samples if sampled.stands_still or sampled.after.unlocked]
+    replies = ask_each(link, (_standstill_commands(sampled.queue) for sampled in stuck))
+    newest = [
+        (sampled.queue, texts(reply[2])) for sampled, reply in zip(stuck, replies, strict=True)
+    ]
+    started = ask_each(
+        link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
+    )
+    now_ms = observe_history.server_ms(link)
+    standstills = {
+        sampled.queue: _standstill(sampled, reply, begun, now_ms)
+        for sampled, reply, begun in zip(stuck, replies, started, strict=True)
+    }
+    return [
+        replace(sampled, standstill=standstills.get(sampled.queue, sampled.standstill))
+        for sampled in samples
+    ]
+
+
+def _standstill_commands(queue: Queue) -> tuple[Command, ...]:
+    return (
+        ("PTTL", queue.key("stalled-check")),
+        ("PTTL", queue.key("limiter")),
+        ("LRANGE", queue.key("active"), 0, 0),  # the job that was fetched last
+        *(("ZREVRANGE", queue.key(part), 0, 0, "WITHSCORES") for part in FINISHED),
+    )
+
+
+def _standstill(
+    queue: QueueSamples, replies: Sequence[Reply], begun: Sequence[Reply], now_ms: int
+) -> Standstill:
+    checked, limited, _newest, *ended = replies
+    finished = [count(entry[1]) for entry in ended if isinstance(entry, tuple) and entry]
+    started = [count(at) for at in begun if count(at)]
+    added = queue.after.added_ms
+    return Standstill(
+        waited=_since(added, now_ms) if added else 0.0,
+        busy=_since(started[0], now_ms) if started else None,
+        finished=_since(max(finished), now_ms) if finished else None,
+        checked=seconds_left(checked),
+        limited=seconds_left(limited),
+    )
+
+
+def _since(at_ms: int, now_ms: int) -> float:
+    """Return the seconds since a time; clocks may differ a little."""
+    return max(0, now_ms - at_ms) / 1000
+
+
+def _jobs_among(sample: Sequence[bytes], names: Sequence[Queue]) -> dict[Queue, list[str]]:
+    """Return for each queue the ids of those keys that may be a job's hash."""
+    jobs: dict[str, list[str]] = {queue.base: [] for queue in names}
+    for key in sample:
+        base, _colon, part = key.decode(errors="replace").rpartition(":")
+        if part and base in jobs and part not in keys.QUEUE_PARTS:
+            jobs[base].append(part)
+    return {queue: jobs[queue.base] for queue in names}
+
+
+def _job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
+    key = queue.key
+    return (
+        ("LRANGE", key("active"), 0, ACTIVE - 1),
+        ("LRANGE", key("wait"), 0, ends - 1),
+        ("LRANGE", key("wait"), -ends, -1),
+        ("ZREVRANGE", key("completed"), 0, TOP - 1),
+        ("ZREVRANGE", key("failed"), 0, TOP - 1),
+        ("ZRANGE", key("repeat"), 0, ENDS - 1),
+        ("EXISTS", key("stalled-check")),
+        ("GET", key("id")),  # last, so that it is no older than any id
+    )
+
+
+def _not_counted(
+    link: Link, queue: Queue, listed: Collection[str], others: Collection[str], counter: int
+) -> set[str]:
+    """Return the numeric ids above the queue's id counter that the counter did not generate.
+
+    A client may choose such an id in Bull and BullMQ 1 to 4. A key that is in no list and has no
+    options is the application's own.
+    """
+    above = [job for job in {*listed, *others} if Numbers.of((job.encode(),)).given > counter]
+    options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
+    return {
+        job
+        for job, stored_options in zip(above, options, strict=True)
+        if (
+            b'"jobId"' in stored_options if isinstance(stored_options, bytes) else job not in listed
+        )
+    }
+
+
+def _sample_jobs(
+    link: Link, snapshots: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
+) -> dict[Queue, QueueSample]:
+    """Sample the jobs of some queues. `jobs` has ids that are known already."""
+    samples, active_jobs, all_jobs = [], [], []
+    ends = providers.sample_size(link.address, ENDS)
+    replies = ask_each(link, (_job_commands(queue, ends) for queue in jobs))
+    for queue, (*lists, checked, counter) in zip(jobs, replies, strict=True):
+        active, head, tail, completed, failed, repeat = map(_ids, lists)
+        listed = {*head, *tail, *active, *completed, *failed}
+        ids = {*listed, *jobs[queue]}
+        ids -= _not_counted(link, queue, listed, jobs[queue], count(counter))
+        sample = replace(
+            snapshots[queue],
+            counter=count(counter),
+            highest=Numbers.of(job.encode() for job in ids).given,
+            active=frozenset(active),
+            twice=frozenset().union(*map(_repeated, (head, tail, active))),
+            legacy=tuple(job for job in repeat if REPEATED.fullmatch(job)),
+            is_checked=checked == 1,
+        )
+        samples.append(sample)
+        active_jobs.append(frozenset(active))
+        all_jobs.append(frozenset((*active, *head, *tail)))
+    locks = _absent(link, samples, active_jobs, ":lock")
+    hashes = _absent(link, samples, all_jobs, "")
+    return {
+        sample.queue: replace(sample, unlocked=unlocked - missing, missing=missing)
+        for sample, unlocked, missing in zip(samples, locks, hashes, strict=True)
+    }
+
+
+def _absent(
+    link: Link, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
+) -> list[frozenset[str]]:
+    """Return, for each queue, the job ids for which the key `<id><part>` does not exist."""
+    # Usually all keys exist, which one EXISTS per queue proves. Otherwise each key is checked.
+    jobs = list(jobs)
+    for start in range(0, len(jobs), QUEUES):
+        batch = [index for index in range(start, min(start + QUEUES, len(jobs))) if jobs[index]]
+        asked = [
+            ("EXISTS", *(samples[index].queue.key(job + part) for job in jobs[index]))
+            for index in batch
+        ]
+        for index, existing_keys in zip(batch, link.call_all(asked), strict=True):
+            if existing_keys == len(jobs[index]):
+                jobs[index] = frozenset()
+    existing = ask_each(
+        link,
+        (
+            [("EXISTS", sample.queue.key(job + part)) for job in ids]
+            for sample, ids in zip(samples, jobs, strict=True)
+        ),
+    )
+    return [
+        frozenset(job for job, exists in zip(ids, replies, strict=True) if exists == 0)
+        for ids, replies in zip(jobs, existing, strict=True)
+    ]
+
+
+def _ids(reply: Reply) -> tuple[str, ...]:
+    return tuple(job for job in texts(reply) if not is_marker(job))
+
+
+def _repeated(ids: Sequence[str]) -> frozenset[str]:
+    """Return the ids that one reply contains more than once; between replies jobs move."""
+    return frozenset(job for job, times in Counter(ids).items() if times > 1)

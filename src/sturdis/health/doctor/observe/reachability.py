@@ -1,0 +1,156 @@
+"""Asks a pod on a node that does not report whether it still runs.
+
+Silence counts only on a path that is known to be open. A NetworkPolicy keeps the API server out, so
+the question is then put from a pod that the policy admits.
+"""
+
+import re
+from collections.abc import Sequence
+
+from sturdis.access.kubernetes import errors, session, streams
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.errors import ClusterError
+from sturdis.health.verify.checks.cluster import ANSWERS
+from sturdis.health.verify.checks.monitor import matches
+from sturdis.health.verify.cluster_target import ping_from_new_pod
+from sturdis.model.facts import PingFromPod, Unseen
+from sturdis.model.manifests import NETWORK_POLICY, POD, Manifest, Ref, is_ready
+from sturdis.model.render import metadata, objects, workload
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+
+ANSWER_SECONDS = 5.0
+"""Longest wait for the exporter of a pod whose node does not report."""
+
+ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
+"""Beginnings of replies that only a running server gives."""
+
+EXEC_SECONDS = 30.0
+"""Timeout for sending PING from another pod of the deployment."""
+
+
+KUBELET_SECONDS = streams.HANDSHAKE_SECONDS
+"""Longest wait for a kubelet: exec and port-forward would give up after the same time."""
+
+NO_CONNECTION = re.compile(r"dial|timeout|timed out")
+"""Parts of the API server's message when it cannot connect to a kubelet."""
+
+
+def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
+    """Return why the kubelet of a pod's node does not answer; empty: it does, or was not asked.
+
+    A crashed node counts as ready for another 40 to 50 s. Every request for its pods hangs
+    meanwhile, as if the API server did.
+
+    Raises:
+        ClusterError: The API server itself does not answer.
+    """
+    path = f"{session.path(pod)}/log?container={container}&tailLines=1"
+    try:
+        cluster.proxied(path, seconds=KUBELET_SECONDS)
+    except ClusterError as error:
+        if error.code == "cluster.lost":
+            cluster.get(pod)
+            return f"a request for the pod's log got no answer within {KUBELET_SECONDS:.0f} s"
+        if error.code == "cluster.refused" and NO_CONNECTION.search(error.why):
+            return error.why
+    return ""
+
+
+def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool) -> bool | Unseen:
+    """Return whether a pod answers, or why it could not be asked."""
+    direct = _ask_exporter(cluster, spec, pod)
+    if direct is True:
+        return True
+    policies = _policies(cluster, spec, pod)
+    if direct is False and not policies:
+        return False
+    ping = _ping(cluster, spec, pod, may_start_pod=may_start_pod)
+    return conclude(spec, policies, ping, direct=direct)
+
+
+def conclude(
+    spec: Spec,
+    policies: Sequence[str] | Unseen,
+    ping: PingFromPod | Unseen,
+    *,
+    direct: bool | Unseen,
+) -> bool | Unseen:
+    """Decide from the probes' results whether a pod is alive; Unseen if they may be blocked.
+
+    Args:
+        spec: The deployment's spec.
+        direct: Whether the pod's exporter answered the API server.
+        policies: Names of the NetworkPolicies that restrict traffic to the pod.
+        ping: The result of a PING from another pod, which the deployment's NetworkPolicy admits.
+    """
+    if direct is True or (isinstance(ping, PingFromPod) and ping.reply.startswith(ALIVE)):
+        return True
+    if isinstance(policies, Unseen):
+        return Unseen(f"a NetworkPolicy may be in the way, and {policies.reason}")
+    if not policies:
+        return False if isinstance(ping, PingFromPod) else direct
+    names = f"NetworkPolicy {', '.join(policies)}"
+    if isinstance(ping, Unseen):
+        return Unseen(f"{names} may keep the API server out; {ping.reason}")
+    return False if list(policies) == [spec.name] else Unseen(f"{names} may keep the question out")
+
+
+def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
+    name, port = pod["metadata"]["name"], workload.exporter_port(spec)
+    path = f"/api/v1/namespaces/{spec.namespace}/pods/{name}:{port}/proxy/metrics"
+    try:
+        cluster.proxied(path, seconds=ANSWER_SECONDS)
+    except ClusterError as error:
+        if error.code == "cluster.forbidden":
+            return Unseen(f"the user of this context may not get pods/proxy of {name}")
+        is_about_us = error.code in {"cluster.unreachable", "cluster.denied"}
+        return errors.because(error) if is_about_us else False
+    return True
+
+
+def _policies(cluster: Cluster, spec: Spec, pod: Manifest) -> Sequence[str] | Unseen:
+    """Return the names of the policies that select a pod."""
+    try:
+        policies = cluster.list(NETWORK_POLICY, spec.namespace)
+    except ClusterError as error:
+        return errors.because(error)
+    labels = pod["metadata"].get("labels") or {}
+    return [
+        policy["metadata"]["name"]
+        for policy in policies
+        if matches(policy["spec"].get("podSelector") or {}, labels)
+        if "Ingress" in policy["spec"].get("policyTypes", ["Ingress"])
+    ]
+
+
+def _ping(
+    cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool
+) -> PingFromPod | Unseen:
+    """Send PING to a pod's server from another server's pod, or else from a new one."""
+    address = (pod.get("status") or {}).get("podIP")
+    if not address:
+        return Unseen("the pod has no address")
+    for number in metadata.pod_numbers(spec):
+        ref = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
+        try:
+            peer = cluster.get(ref)
+            if peer and is_ready(peer) and peer["spec"]["nodeName"] != pod["spec"]["nodeName"]:
+                return _ping_from(cluster, ref, address)
+        except ClusterError:  # another pod may do
+            continue
+    images = {container["name"]: container["image"] for container in pod["spec"]["containers"]}
+    if not may_start_pod or objects.CONTAINER not in images:
+        return Unseen("no pod was started to ask from inside")
+    return ping_from_new_pod(cluster, spec, images[objects.CONTAINER], address, port=REDIS_PORT)
+
+
+def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unseen:
+    command = ("sh", "-c", kubernetes_pod.ASK, "sh", address)
+    ran = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
+    lines = (line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines())
+    fields = {line[0]: line[1] for line in lines if len(line) > 1}
+    if "reply" not in fields:
+        return Unseen(f"{peer} could not ask")
+    return kubernetes_pod.read_answer(fields)

@@ -1,0 +1,94 @@
+"""State that lets `watch` run `doctor` in rounds, at a bounded cost, and reuse its samples."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Protocol
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.known_queues import KnownQueues
+from sturdis.access.redis.client import Link
+from sturdis.health.doctor.facts import OVERDUE_SECONDS, Client, ServerActivity
+from sturdis.health.doctor.history import LOCK_ERRORS
+from sturdis.health.doctor.judge import outcomes
+from sturdis.model.bullmq.failures import REDACTION
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+
+WITHHELD = "[error text withheld]"
+
+
+class Glance(Struct, frozen=True):
+    """A master's INFO, connections and queue snapshots, read before any job is sampled."""
+
+    at: float
+    """When `info` was read, by our clock."""
+    info: Mapping[str, str]
+    clients: Sequence[Client] | Unseen
+    queues: Sequence[QueueSnapshot]
+
+
+class Focus(Struct, frozen=True):
+    """The queues of a master to examine in detail in this round."""
+
+    queues: Collection[Queue] = ()
+    is_timed: bool = False
+    """Whether to measure the server's load and disk even if no queue is examined."""
+
+
+class Guide(Protocol):
+    """Chooses the queues to examine from the job events that it follows; `watch` implements it."""
+
+    def focus(self, link: Link, glance: Glance) -> Focus:
+        """Choose the queues to examine. The choice is ignored in a round that examines all."""
+
+    def catch_up(self, link: Link) -> None:
+        """Process the events that arrived on a master while it was sampled."""
+
+
+class Routine:
+    """State shared by repeated runs of `doctor` on one target.
+
+    Args:
+        error_texts: Whether findings may quote the errors of jobs, which can hold personal data.
+        repeats: False for a single run, which reads as much as a plain `doctor`.
+        guide: Chooses the queues to examine; None examines all.
+    """
+
+    def __init__(
+        self,
+        *,
+        error_texts: bool = False,
+        repeats: bool = True,
+        guide: Guide | None = None,
+    ) -> None:
+        self.repeats, self.guide = repeats, guide
+        self.checks_all_keys = False
+        """Whether the next round checks as many keys as there is time for, not a sample."""
+        self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
+        self.samples: list[ServerActivity] = []
+        self._error_texts = error_texts
+
+    @contextmanager
+    def round(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
+        """Enclose one call of `doctor` with this routine; yield a list that collects its samples.
+
+        Args:
+            is_survey: Whether to sample the keys and to examine every queue.
+        """
+        if self.known:
+            self.known.begin_round(is_survey=is_survey or self.checks_all_keys)
+        redaction = REDACTION.set(str if self._error_texts else _of_library)
+        try:
+            yield self.samples
+        finally:
+            REDACTION.reset(redaction)
+            self.samples = []
+
+
+def _of_library(error: str) -> str:
+    """Return the part of an error that BullMQ or Bull wrote; a placeholder for any other error."""
+    if not error or error.startswith((*LOCK_ERRORS, outcomes.NO_HANDLER)):
+        return error
+    signs = (outcomes.STALLED, *(known.sign for known in outcomes.KNOWN_ERRORS))
+    return next((sign for sign in signs if error.startswith(sign)), WITHHELD)

@@ -1,0 +1,404 @@
+"""Collects facts about a server at an address, and its files if they are on this machine."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from sturdis.access.bullmq.search import QueueSearch
+from sturdis.access.local import clock, data_folder, process
+from sturdis.access.reach.server import Reached, enter
+from sturdis.access.redis import budget, client
+from sturdis.access.redis.client import LINK_SECONDS, Link
+from sturdis.errors import TargetError
+from sturdis.health.doctor.facts import (
+    NOT_SAMPLED,
+    Client,
+    Denial,
+    DiskSample,
+    KeyCheck,
+    Latency,
+    Load,
+    QueueSamples,
+    ServerActivity,
+)
+from sturdis.health.doctor.judge import transactions
+from sturdis.health.doctor.judge.data import DataFiles
+from sturdis.health.doctor.judge.refusals import BULLMQ_COMMANDS
+from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.health.doctor.observe import activity as observe_activity
+from sturdis.health.doctor.observe import files as observe_files
+from sturdis.health.doctor.observe import queues as observe_queues
+from sturdis.health.doctor.observe.routine import Glance, Routine
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.model import providers, servers
+from sturdis.model import replies as infos
+from sturdis.model.address import Address
+from sturdis.model.aof import guard
+from sturdis.model.bullmq.queues import MemoryShare
+from sturdis.model.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.model.replies import Command, ErrorReply, Reply, text
+from sturdis.model.target import ResolvedTarget
+
+SECONDS = 2.0
+"""Time between the two samples: an idle worker fetches a job within milliseconds, and everysec
+starts an fsync each second."""
+
+DISK_SECONDS = 0.1
+"""Time between two samples of the disk."""
+
+
+def watch_server(
+    address: Address,
+    *,
+    seconds: float = SECONDS,
+    turns: Callable[[], int | None] = lambda: None,
+    routine: Routine | None = None,
+) -> ServerActivity | Unseen:
+    """Sample a server twice.
+
+    Args:
+        address: Its address.
+        seconds: Time between the samples.
+        turns: Returns how often its fsync thread has waited for work, if that is visible.
+        routine: As for `doctor`.
+
+    Raises:
+        AccessError: The server refuses the credentials.
+    """
+    routine = routine or Routine(repeats=False)
+    try:
+        with Link(address, life_seconds=LINK_SECONDS) as link:
+            activity = _sample(link, _Pause(link, seconds, turns), routine)
+    except TargetError as error:
+        return Unseen(f"{error.what}: {error.why}")
+    if not isinstance(activity, Unseen):
+        routine.samples.append(activity)
+    return activity
+
+
+def _sample_queues(
+    link: Link, search: QueueSearch, glance: Glance, pause: "_Pause", routine: Routine
+) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
+    """Examine all queues, or in a round of `watch` only those that it selects."""
+    guide, repeats = routine.guide, routine.repeats
+    focus = guide.focus(link, glance) if guide else None
+    names = focus.queues if focus and search.is_glance else None
+    check, memory = observe_queues.check_sample(link, search, names, routine)
+    queues = client.seen(
+        lambda: observe_queues.watch_some(link, search, names, pause.wait, repeats=repeats)
+    )
+    if focus and focus.is_timed and not pause.has_waited:
+        pause.wait()
+    if guide and pause.has_waited:
+        guide.catch_up(link)
+    return queues, memory, check
+
+
+_LOADING = "LOADING: the server is loading its data, and answers nothing else until that is done"
+
+
+def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | Unseen:
+    before = counters(link)
+    if isinstance(before, Unseen):
+        return before
+    if before.get("loading") == "1":
+        return Unseen(_LOADING)
+    began, read_at = time.monotonic(), time.time()
+    clients = partial(list_clients, link)
+    earlier = clients()
+    search = client.seen(lambda: observe_queues.search(link, known=routine.known))
+    queues: Sequence[QueueSamples] | Unseen
+    memory: Sequence[MemoryShare] | Unseen
+    check: KeyCheck | Unseen
+    if isinstance(search, Unseen):
+        queues = memory = check = search
+        coverage = not_searched(search)
+        pause.wait()
+    else:
+        coverage, glance = search.coverage, Glance(read_at, before, earlier, search.queues)
+        queues, memory, check = _sample_queues(link, search, glance, pause, routine)
+    after, latest = (counters(link), clients()) if pause.has_waited else (before, earlier)
+    took = time.monotonic() - began
+    has_time = took < LINK_SECONDS / 2
+    return ServerActivity(
+        seconds=took,
+        before=before,
+        after=before if isinstance(after, Unseen) else after,
+        disk_samples=pause.disk_samples,
+        latencies=_latencies(link.call("LATENCY", "LATEST"), int(time.time())),
+        clients=latest,
+        queues=queues,
+        memory=memory,
+        check=check,
+        skipped=""
+        if isinstance(search, Unseen) or isinstance(queues, Unseen)
+        else observe_queues.left_out(search.databases, queues, coverage),
+        coverage=coverage,
+        denials=() if isinstance(after, Unseen) else _denials(link, after),
+        flushes=_flushes(before if isinstance(after, Unseen) else after),
+        skipped_at_start=_skipped_at_start(link, before),
+        denied_to_default=_denied_to_default(link, before, queues),
+        load=pause.load,
+        reconnects=observe_activity.follow_readers(earlier, latest, clients) if has_time else (),
+    )
+
+
+class _Pause:
+    """The time between two samples of the queues, in which the disk and the load are measured."""
+
+    def __init__(self, link: Link, seconds: float, turns: Callable[[], int | None]) -> None:
+        self._link, self._seconds, self._turns = link, seconds, turns
+        self.disk_samples: list[DiskSample] = []
+        self.load: Load | None = None
+        self.has_waited = False
+
+    def wait(self) -> None:
+        """Wait between two samples, measuring disk and load unless the load is already known."""
+        link, self.has_waited = self._link, True
+        if self.load is not None:
+            clock.sleep(self._seconds)
+            return
+        began, before = time.monotonic(), counters(link)
+        for _ in _pauses(began + self._seconds):
+            if not providers.bills_commands(link.address):  # those services show no disk
+                self.disk_samples.append(_sample_disk(link, self._turns))
+        after, seconds = counters(link), time.monotonic() - began
+        if not (isinstance(before, Unseen) or isinstance(after, Unseen)):
+            self.load = Load(seconds, before, after, observe_activity.slow_commands(link, after))
+
+
+def _flushes(info: Mapping[str, str]) -> dict[str, int]:
+    names = ["flushall", "flushdb"]
+    was_replica = info.get("role") != "master" or {"cmdstat_replicaof", "cmdstat_slaveof"} & {*info}
+    if was_replica and servers.is_dragonfly(info):  # it counts each full sync as a FLUSHALL
+        names.remove("flushall")
+    return {name: calls for name in names if (calls := infos.calls(info, name))}
+
+
+def counters(link: Link) -> Mapping[str, str] | Unseen:
+    """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
+    usual, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
+    if isinstance(usual, ErrorReply):
+        return Unseen(f"INFO is refused: {usual.text}")
+    return infos.parse(text(usual)) | infos.parse(text(commands))
+
+
+ACL_ENTRIES = 32
+"""Newest entries of ACL LOG that are read."""
+
+
+def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
+    if not any(infos.errors(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
+        return ()  # within a script, a denial counts as ERR
+    log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
+    entries = log if isinstance(log, tuple) else ()
+    # What Sturdis was refused, in this run or another, says nothing about the application.
+    own_name = f" name={infos.CLIENT_NAME} "
+    of_others = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
+    return tuple(
+        _denial(entry, infos.texts(users)) for entry in of_others if isinstance(entry, tuple)
+    )
+
+
+LOADER = "id=18446744073709551615 "
+"""How ACL LOG's `client-info` starts for the internal client that replays the AOF."""
+
+
+def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...] | Unseen:
+    if not infos.number(info, "unexpected_error_replies"):
+        return ()
+    log = link.call("ACL", "LOG", 1 << 16)  # all: these are the oldest entries
+    if not isinstance(log, tuple):
+        return Unseen(f"ACL LOG is refused: {text(log)}")
+    entries = (entry for entry in log if isinstance(entry, tuple))
+    of_loader = (entry for entry in entries if any(text(word).startswith(LOADER) for word in entry))
+    return tuple(_denial(finding, ("default",)) for finding in of_loader)
+
+
+WRITES = (
+    "HSET f v", "HMSET f v", "HDEL f", "HINCRBY f 1", "RPUSH v", "RPOPLPUSH KEY", "LREM 1 v",
+    "ZADD 1 v", "ZREM v", "ZPOPMIN", "XADD * f v", "XTRIM MAXLEN 1", "SADD v", "SREM v", "SET v",
+    "INCR", "DEL", "RENAME KEY",
+)  # fmt: skip
+"""Writes of BullMQ's scripts, without their first key. They are only given to ACL DRYRUN."""
+
+MOST_QUEUES = 100
+"""Maximum number of queues whose keys are tested with ACL DRYRUN."""
+
+
+def _denied_to_default(
+    link: Link, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unseen
+) -> tuple[str, ...]:
+    """Return the writes to the queues that `default` may not run, if another user is logged in."""
+    if isinstance(queues, Unseen) or not queues or link.address.username in (None, "default"):
+        return ()
+    if not transactions.is_checking(info):
+        return ()
+    keys = [queue.queue.key("wait") for queue in queues[:MOST_QUEUES]]
+    tried: list[Command] = [("LPUSH", key, "v") for key in keys]
+    for name, *words in map(str.split, WRITES):
+        tried.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in words)))
+    dry_runs = [("ACL", "DRYRUN", "default", *command) for command in tried]
+    if isinstance(link.call(*dry_runs[0]), ErrorReply):  # we may not ask, or it is Redis 6
+        return ()
+    answers = zip(tried, link.call_all(dry_runs), strict=True)
+    denied = (
+        str(command[0]) for command, answer in answers if type(answer) is bytes and answer != b"OK"
+    )
+    return tuple(dict.fromkeys(denied))
+
+
+def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
+    fields = dict(zip(map(text, entry[::2]), map(text, entry[1::2]), strict=False))
+    who = infos.parts(fields.get("client-info", ""), between=" ")
+    user, age = fields.get("username", ""), fields.get("age-seconds", "").partition(".")[0]
+    return Denial(
+        reason=fields.get("reason", ""),
+        name=fields.get("object", ""),
+        user=user if user in users else "",
+        command="evalsha" if fields.get("context") == "lua" else who.get("cmd", ""),
+        host=who.get("addr", "").rpartition(":")[0],
+        count=infos.number(fields, "count"),
+        age=int(age) if age.isdecimal() else 0,
+        is_user_missing=bool(users) and user not in users,
+    )
+
+
+def _pauses(until: float) -> Iterator[None]:
+    """Yield every `DISK_SECONDS` until that time of the monotonic clock, and at least once."""
+    pause = threading.Event()
+    while True:
+        pause.wait(min(DISK_SECONDS, max(0.0, until - time.monotonic())))
+        yield
+        if time.monotonic() >= until:
+            return
+
+
+def _sample_disk(link: Link, turns: Callable[[], int | None]) -> DiskSample:
+    count = turns()
+    reply = client.info(link, "persistence")
+    info = {} if isinstance(reply, Unseen) else reply
+    return DiskSample(
+        at=time.monotonic(),
+        turns=count,
+        size=infos.number(info, "aof_current_size"),
+        is_syncing=info.get("aof_pending_bio_fsync", "0") not in {"", "0"},
+    )
+
+
+def list_clients(link: Link) -> Sequence[Client] | Unseen:
+    """Return the server's connections."""
+    return _clients(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
+
+
+def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
+    if isinstance(reply, ErrorReply):
+        return Unseen(f"CLIENT LIST is refused: {reply.text}")
+    connections = [infos.parts(line, between=" ") for line in text(reply).splitlines()]
+    for fields in connections:
+        if fields.get("name") == infos.CLIENT_NAME:
+            del fields["name"]
+            if fields.get("cmd") in BULLMQ_COMMANDS:  # it is no producer or worker
+                del fields["cmd"]
+    return tuple(
+        Client(
+            address=fields.get("addr", ""),
+            name=fields.get("name", ""),
+            idle=infos.number(fields, "idle"),
+            command=fields.get("cmd", "").lower(),
+            flags=fields.get("flags", ""),
+            library=fields.get("lib-name", ""),
+            pending=infos.number(fields, "omem"),
+            queued=infos.number(fields, "qbuf"),
+            is_anonymous_resp3=fields.get("lib-name") == "" and fields.get("resp") == "3",
+            age=infos.number(fields, "age") if "age" in fields else None,
+            db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
+        )
+        for fields in connections
+        if fields.get("name") or not fields.get("cmd", "").lower().startswith("client")  # our own
+    )
+
+
+def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
+    latencies = {}
+    for event in reply if isinstance(reply, tuple) else ():
+        match event:
+            case (name, int() as timestamp, int() as last, int() as longest, *_more):
+                latencies[text(name)] = Latency(now - timestamp, last, longest)
+    return latencies
+
+
+def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
+    """Log in to a server that was located, and `observe` it."""
+    return observe(enter(found), has_spec=has_spec)
+
+
+def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) -> RunningServer:
+    """Collect all facts about one server, without writing.
+
+    Args:
+        server: The server; of a Redis Cluster, only the node at its address.
+        has_spec: Whether a spec describes it.
+        routine: As for `doctor`.
+
+    Raises:
+        TargetError: No Redis answers at the address.
+        AccessError: The server refuses the credentials.
+    """
+    routine = routine or Routine(repeats=False)
+    address, up = server.address, server.running
+    folder = Path(up.at.data) if up else None
+    facts = RedisTarget(
+        address,
+        server.commands,
+        metrics_url=up.at.metrics_url if up else None,
+        guarded=up is not None,
+        read_only=True,
+        has_spec=has_spec,
+        watched_by=server.sentinels,
+        known=routine.known,
+    ).observe()
+    activity = _watch(address, facts, folder, routine)
+    log = "" if folder is None else data_folder.end(folder)
+    # Rounds skip the files: reading them takes longer the more data there is.
+    files = observe_files.NOT_HERE if routine.repeats else _files(address, facts, folder)
+    return RunningServer(server.name, facts, activity, files, log)
+
+
+def _watch(
+    address: Address, facts: ServerFacts, folder: Path | None, routine: Routine
+) -> ServerActivity | Unseen:
+    if isinstance(facts.info, Unseen):
+        return NOT_SAMPLED
+    is_here = folder is not None or isinstance(facts.machine, Machine)
+    pid = facts.seen_info.get("process_id", "")
+    if not is_here or not pid.isdecimal():
+        return watch_server(address, routine=routine)
+    return watch_server(address, turns=lambda: process.turns(pid), routine=routine)
+
+
+def _files(
+    address: Address, facts: ServerFacts, folder: Path | None
+) -> DataFiles | NotVisible | Unseen:
+    """Check the files in `folder`, or if that is None in the `dir` of a local server."""
+    if folder is not None:
+        return observe_files.look(folder, is_live=True)
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    if not isinstance(facts.machine, Machine) or config.get("appendonly") != "yes":
+        return observe_files.NOT_HERE
+    parts = _setting(address, "appenddirname") or guard.FOLDER
+    folder = Path(_setting(address, "dir"))
+    if not (folder / parts / guard.MANIFEST).exists():  # renamed, or in a container
+        return observe_files.NOT_HERE
+    return observe_files.look(folder, is_live=True, parts=parts)
+
+
+def _setting(address: Address, name: str) -> str:
+    try:
+        with Link(address) as connection:
+            reply = connection.call("CONFIG", "GET", name)
+    except TargetError:
+        return ""
+    return text(reply[1]) if isinstance(reply, tuple) and reply else ""

@@ -1,0 +1,107 @@
+"""What each pod of a Sentinel deployment holds, and the promotion of a chosen one."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from sturdis.access.kubernetes import streams
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.errors import ClusterError, UsageError
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.members import describe_copy
+from sturdis.model.aof import election
+from sturdis.model.aof.election import Holding
+from sturdis.model.commands import Commands
+from sturdis.model.render import metadata, objects, pod_scripts
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+
+SECONDS = 15.0
+"""Timeout of the script that inspects a pod."""
+
+
+@dataclass(frozen=True)
+class PodMember:
+    """One pod's server."""
+
+    holding: Holding
+    role: str = "none"
+    """`master`, `slave`, `waiting` (the start script has not started the server), or `none`."""
+    copies: Sequence[str] = ()
+    container: str = ""
+
+
+def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
+    """Return each pod's server by pod name.
+
+    A pod that cannot be queried gets the state `unseen`.
+    """
+    pods = {}
+    for number in metadata.pod_numbers(spec):
+        try:
+            member = _ask(cluster, spec, number)
+        except ClusterError as error:
+            member = PodMember(Holding("unseen", problem=error.why))
+        pods[metadata.pod_name(spec, number)] = member
+    return pods
+
+
+def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
+    place = objects.place(spec, number)
+    command = ["sh", "-c", pod_scripts.member_script(), "sh", *words]
+    result = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
+    match result.out.decode(errors="replace").splitlines():
+        case [role, holding, *copies]:
+            return PodMember(election.parse_holding(holding), role, copies, place.container)
+    return PodMember(Holding("unseen", problem=result.err.decode(errors="replace").strip()))
+
+
+def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
+    """Add notes on AOFs set aside before a resync, and a finding if no pod is master."""
+    copies = []
+    for name, pod in pods.items():
+        for path in pod.copies:
+            folder = f"{name}-copy-{path.rpartition('/')[2]}"
+            fetch = commands.kubectl("cp", "-c", pod.container, f"{name}:{path}", folder)
+            compare = commands.sturdis("doctor", "--copies", folder)
+            copies += [describe_copy(f"{name}:{path}"), f"{fetch} && {compare}    names those jobs"]
+    candidates = _loadable(pods)
+    if not candidates or any(pod.role == "master" for pod in pods.values()):
+        return found.plus(notes=copies)
+    best = max(candidates, key=lambda name: pods[name].holding.position)
+    why = "the pods are electing one, which takes up to a minute"
+    if election.elect([pod.holding for pod in pods.values()], None) is None:
+        why = "a server that is missing or damaged may have been further than the others"
+    promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
+    do = f"wait, or bring back what is missing; or {promote}; the others' data is kept"
+    what, evidence = "no server is master", _describe(pods)
+    undecided = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, do)
+    return found.plus(undecided, notes=copies)
+
+
+def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) -> None:
+    """Let the server of `pod` become master of a deployment that has none.
+
+    Raises:
+        UsageError: There is a master, or the pod has no data that a server can start with.
+        ClusterError: No program can be run in the pod.
+    """
+    pods = observe(cluster, spec) if metadata.is_replicated(spec) else {}
+    masters = [name for name, member in pods.items() if member.role == "master"]
+    if masters or pod not in _loadable(pods):
+        raise UsageError(
+            "usage",
+            f"{masters[0]} is master" if masters else f"{pod} has no data to be promoted with",
+            why=_describe(pods) or "the spec does not have topology: sentinel",
+            do=f"{cluster.commands.sturdis('doctor')}    says whether a choice is needed",
+        )
+    if not dry_run:
+        _ask(cluster, spec, list(pods).index(pod), "promote")
+
+
+def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
+    return [name for name, pod in pods.items() if pod.holding.state in ("whole", "repaired")]
+
+
+def _describe(pods: Mapping[str, PodMember]) -> str:
+    lines = zip(pods, election.describe([pod.holding for pod in pods.values()]), strict=True)
+    return "; ".join(f"{name}: {line}" for name, line in lines)

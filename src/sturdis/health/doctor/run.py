@@ -1,0 +1,576 @@
+"""`sturdis doctor`: find what is wrong; end refused writes; move the pod off a node that is off."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import progress, rights
+from sturdis.access.kubernetes.progress import Progress
+from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.troubles import DeploymentState, troubles
+from sturdis.access.local import data_folder
+from sturdis.access.reach.server import Reached, enter, locate, reach
+from sturdis.errors import TargetError, UsageError
+from sturdis.health.doctor import masters, members
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
+from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
+from sturdis.health.doctor.judge import expected, jobs, nodes, refusals, vitals
+from sturdis.health.doctor.judge import pod as doctor_pod
+from sturdis.health.doctor.judge import server as doctor_server
+from sturdis.health.doctor.judge.data import DataFiles
+from sturdis.health.doctor.judge.nodes import NodeOffPlan
+from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.health.doctor.mend.heal import Healed, HealPlan, HealTarget, heal_server
+from sturdis.health.doctor.observe import files as observe_files
+from sturdis.health.doctor.observe import server as observe_server
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.verify import checks
+from sturdis.health.verify.masters import merge_reports
+from sturdis.model import ignore as ignoring
+from sturdis.model.bullmq import expectations
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.facts import NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.model.manifests import NODE
+from sturdis.model.render import metadata
+from sturdis.model.report import Verdict
+from sturdis.model.spec import Spec, only_ignores
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest, TargetRequest
+from sturdis.text.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.access.kubernetes.api import Cluster
+    from sturdis.health.doctor.mend.append_only import SwitchOnPlan
+    from sturdis.health.doctor.mend.cleanup import CleanupPlan, Freed
+    from sturdis.health.doctor.mend.switch_on import SwitchedOn
+    from sturdis.model.bullmq.coverage import Coverage
+
+EXPLAINS = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
+"""Maps the id of a cause to the id of its symptom, which is dropped if both are found."""
+
+IN_THE_POD = NotVisible("the files are in the pod")
+
+
+_Result = TypeVar("_Result")
+
+
+class PlanOnly(Exception):  # noqa: N818  no error
+    """Raised by `agree` for a dry run. It propagates once every master has shown its plan."""
+
+
+def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
+    """Return the problems of a deployment in a cluster, the worst first."""
+    activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
+    deployment = replace(deployment, activity=activity)
+    objects = (Unseen(gap.reason, ("cluster",)) for gap in deployment.unseen)
+    unseen = (*objects, *_unseen(spec, deployment, is_lost=_is_lost(deployment)))
+    diagnoses = _ranked(tuple(_found(spec, deployment)))
+    notes = doctor_server.running_notes(deployment.activity, deployment.commands)
+    result = Diagnoses(deployment.target, diagnoses, _distinct(unseen), notes)
+    return _with_activity(result, deployment.server, activity, deployment.commands)
+
+
+def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
+    """Return the problems of a server at an address, the worst first."""
+    facts = deployment.server
+    activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
+    diagnoses = (
+        *doctor_server.of_files(deployment.files, facts.commands),
+        *doctor_server.diagnose_cut_writes(facts, deployment.files, deployment.log),
+        *doctor_server.diagnose_running(spec, facts, activity),
+    )
+    unseen = (
+        *doctor_server.unseen_running(spec, facts, activity),
+        *doctor_server.unseen_files(deployment.files),
+    )
+    notes = (
+        *doctor_server.cache_notes(facts),
+        *doctor_server.running_notes(activity, facts.commands),
+    )
+    result = Diagnoses(deployment.target, _ranked(diagnoses), _distinct(unseen), notes)
+    return _with_activity(result, facts, activity, facts.commands)
+
+
+def _with_activity(
+    result: Diagnoses,
+    facts: ServerFacts | Unseen,
+    activity: ServerActivity | Unseen,
+    commands: Commands,
+) -> Diagnoses:
+    """Add what was seen of the queues, apart from their problems."""
+    queues = () if isinstance(activity, Unseen) else activity.seen_queues
+    troubled = {diagnosis.place for diagnosis in result.found if diagnosis.is_wrong_now}
+    return replace(
+        result,
+        coverage=doctor_server.coverage_of(facts, activity),
+        next_steps=jobs.next_steps(activity, commands),
+        queues=[samples.queue for samples in queues],
+        facts=() if isinstance(activity, Unseen) else tuple(vitals.unusual(activity, troubled)),
+        last_completion=vitals.last_completion(queues),
+        doubtful=() if isinstance(activity, Unseen) else tuple(vitals.doubtful(activity)),
+        commands=commands,
+    )
+
+
+def judge_files(target: str, files: DataFiles | NotVisible | Unseen) -> Diagnoses:
+    """Return the problems of a data folder, the worst first."""
+    unseen = [files] if isinstance(files, NotVisible) else doctor_server.unseen_files(files)
+    reasons = tuple(Unseen(missing.reason, ("files",)) for missing in unseen)
+    notes = files.notes if isinstance(files, DataFiles) else ()
+    return Diagnoses(target, _ranked(doctor_server.of_files(files, PLAIN)), reasons, notes)
+
+
+def _ranked(diagnoses: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+    ids = {diagnosis.id for diagnosis in diagnoses}
+    redundant = {effect for cause, effect in EXPLAINS.items() if cause in ids}
+    return ranked([diagnosis for diagnosis in diagnoses if diagnosis.id not in redundant])
+
+
+def _found(spec: Spec, deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    yield from nodes.diagnose(deployment)
+    if _is_lost(deployment):  # the status of its containers is out of date
+        return
+    yield from nodes.hung_clients(deployment)
+    yield from doctor_pod.ended(deployment)
+    yield from doctor_pod.not_serving(deployment)
+    yield from doctor_pod.not_archived(deployment)
+    yield from doctor_server.diagnose_in_cluster(deployment)
+    if isinstance(deployment.server, ServerFacts):
+        yield from doctor_server.diagnose_cut_writes(deployment.server, IN_THE_POD, deployment.log)
+        yield from doctor_server.diagnose_running(spec, deployment.server, deployment.activity)
+
+
+def _unseen(spec: Spec, deployment: DeploymentFacts, *, is_lost: bool) -> Iterator[Unseen]:
+    if isinstance(deployment.node, Unseen):
+        yield Unseen(deployment.node.reason, ("node",))
+    if not is_lost:
+        for missing in doctor_server.unseen_in_cluster(deployment):
+            yield Unseen(missing.reason, ("pod",))
+        if isinstance(deployment.server, ServerFacts):
+            yield from doctor_server.unseen_running(spec, deployment.server, deployment.activity)
+
+
+def _distinct(unseen: Sequence[Unseen]) -> tuple[Unseen, ...]:
+    """Drop reasons that repeat another: if CONFIG GET is refused, every setting has the same."""
+    reasons = dict.fromkeys(missing.reason for missing in unseen)
+    distinct = []
+    for reason in reasons:
+        if not any(other != reason and other in reason for other in reasons):
+            ids = (name for gap in unseen if reason in gap.reason for name in ids_of(gap))
+            distinct.append(Unseen(reason, tuple(dict.fromkeys(ids))))
+    return tuple(distinct)
+
+
+def _is_lost(deployment: DeploymentFacts) -> bool:
+    """Return whether the pod's node does not report."""
+    node = deployment.node
+    return bool(deployment.kubelet_error) or (isinstance(node, dict) and nodes.is_silent(node))
+
+
+def doctor(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    data: Path | None = None,
+    store: str | None = None,
+    ignore: Sequence[str] = (),
+    expect: Sequence[str] = (),
+    routine: Routine | None = None,
+) -> Diagnoses:
+    """Return the problems of a deployment, without changing anything; a Redis Cluster as a whole.
+
+    Args:
+        target: An address, or a deployment in a cluster; None: the running `up`.
+        spec: Its spec; None: that of the running `up`, or `load_spec()` for a deployment in a
+            cluster. Any other server is then not compared with a spec.
+        data: A data folder, to check its append-only file instead of a server.
+        store: The server's archive, to check it too; None: that of the running `up`.
+        ignore: Findings to accept, as `ID[:QUEUE]`, beside those that the spec accepts.
+        expect: What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects.
+        routine: The state that `watch` keeps between its rounds; None: a single run.
+
+    Raises:
+        UsageError: An address, a namespace or a rule is invalid, or `store` lacks one server.
+        TargetError: There is no target, or several, or it does not answer as Redis.
+        AccessError: The server refuses the credentials.
+        ClusterError: There is no such cluster, or the user may not read the pod.
+    """
+    if store is not None and (data is not None or isinstance(target, ClusterRequest)):
+        raise UsageError(
+            "usage",
+            "--archive needs the address of one server",
+            why="an archive is compared with its server; that of a deployment is checked anyway",
+            do=f"{sturdis()} doctor ADDRESS --archive STORE",
+        )
+    rules = ignoring.parse(ignore).plus(spec.ignore if spec else ())
+    stated = (expect,) if isinstance(expect, str) else tuple(expect)
+    expectations.parse(stated)
+    routine = routine or Routine(repeats=False)
+    return accept(_diagnose(target, spec, data, store, stated, routine=routine), rules)
+
+
+def _diagnose(
+    target: TargetRequest | ClusterRequest | str | None,
+    spec: Spec | None,
+    data: Path | None,
+    store: str | None,
+    expect: Sequence[str],
+    *,
+    routine: Routine,
+) -> Diagnoses:
+    if data is not None:
+        if group := data if data_folder.is_group(data) else data_folder.group_of(data):
+            return members.examine(group)
+        return judge_files(str(data), observe_files.look_into(data))
+    if isinstance(target, ClusterRequest):
+        from sturdis.health.doctor.archive import with_deployed_archive
+        from sturdis.health.doctor.observe.cluster import ClusterObserver
+        from sturdis.health.verify.environment import connect_as_deployed
+
+        with connect_as_deployed(target, spec) as (cluster, wanted):
+            deployment = ClusterObserver(cluster, wanted, target.password).look(routine)
+            diagnoses = judge(_expecting(wanted, expect), deployment)
+            diagnoses = _with_passed(diagnoses, wanted, deployment.server)
+            if isinstance(deployment.server, ServerFacts):  # the backup is compared with it
+                state = deployment.state
+                diagnoses = with_deployed_archive(
+                    diagnoses, cluster, wanted, state.archiver, state.stateful_set
+                )
+            return accept(_with_pods(diagnoses, cluster, wanted), ignoring.parse(wanted.ignore))
+    located = locate(target, reads_only=True)
+    promised = None if spec and only_ignores(spec) else spec
+    of_up = ignoring.parse(located.running.spec.ignore if located.running and not spec else ())
+    if spec and not promised:
+        expect = (*spec.expect, *expect)
+    try:
+        return accept(_examine(enter(located), promised, store, expect, routine), of_up)
+    except TargetError as error:
+        if error.code == "target.quota":
+            refusal, lacking = doctor_server.diagnose_quota(error.why), "commands"
+        elif refusals.TOO_MANY_CLIENTS in error.why:
+            refusal, lacking = refusals.diagnose_full(error.why, located.commands), "a connection"
+        else:
+            raise
+        unseen = Unseen(f"nothing else could be checked without {lacking}", ("connection",))
+        return Diagnoses(str(located.address), (refusal,), (unseen,), coverage=not_searched(unseen))
+
+
+def _expecting(spec: Spec, expect: Sequence[str]) -> Spec:
+    return replace(spec, expect=(*spec.expect, *expect))
+
+
+def _examine(
+    server: Reached, spec: Spec | None, store: str | None, expect: Sequence[str], routine: Routine
+) -> Diagnoses:
+    from sturdis.health.doctor.archive import with_archive
+
+    spec = spec or (server.running.spec if server.running else None)
+    if server.kind == "cluster":
+        diagnoses = _examine_masters(server, spec, expect, routine)
+        return with_archive(diagnoses, server, store, expect, repeats=routine.repeats)
+    observed = observe_server.observe(server, has_spec=spec is not None, routine=routine)
+    promised = _expecting(spec or Spec(), expect)
+    diagnoses = _with_passed(_judge_with_files(promised, observed), promised, observed.server)
+    diagnoses = with_archive(diagnoses, server, store, promised.expect, repeats=routine.repeats)
+    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
+    return members.with_running(diagnoses, group, server.commands) if group else diagnoses
+
+
+def _with_pods(diagnoses: Diagnoses, cluster: "Cluster", spec: Spec) -> Diagnoses:
+    if spec.topology != "sentinel":
+        return diagnoses
+    from sturdis.health.doctor import pod_members
+
+    return pod_members.with_members(diagnoses, pod_members.observe(cluster, spec), cluster.commands)
+
+
+def promote(
+    request: ClusterRequest, spec: Spec | None = None, *, pod: str, dry_run: bool = False
+) -> None:
+    """Make a pod the master when the pods cannot determine which has the newest data.
+
+    Raises:
+        UsageError: There is a master, or the pod has no data that a server can start with.
+        ClusterError: There is no such cluster, or no program can be run in the pod.
+    """
+    from sturdis.health.doctor import pod_members
+    from sturdis.health.verify.environment import connect_as_deployed
+
+    with connect_as_deployed(request, spec) as (cluster, wanted):
+        pod_members.promote(cluster, wanted, pod, dry_run=dry_run)
+
+
+def _judge_with_files(spec: Spec, observed: RunningServer) -> Diagnoses:
+    notes = doctor_server.file_notes(observed.server, observed.files)
+    return judge_server(spec, observed).plus(notes=notes)
+
+
+def _examine_masters(
+    cluster: Reached, spec: Spec | None, expect: Sequence[str], routine: Routine
+) -> Diagnoses:
+    nodes, unreached = masters.observe(cluster, has_spec=spec is not None, routine=routine)
+    promised = _expecting(spec or Spec(), expect)
+    diagnoses = [_judge_with_files(promised, node) for node in nodes]
+    reports = [checks.check(promised, node.server) for node in nodes]
+    findings = merge_reports(cluster.name, reports, unreached).findings
+    passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
+    steps = jobs.next_steps(NOT_SAMPLED, cluster.commands)
+    merged = masters.merge(cluster.name, diagnoses, unreached)
+    return replace(merged, passed=passed, next_steps=steps, commands=cluster.commands)
+
+
+def _with_passed(diagnoses: Diagnoses, spec: Spec, server: ServerFacts | Unseen) -> Diagnoses:
+    if isinstance(server, Unseen):
+        return diagnoses
+    findings = checks.check(spec, server).findings
+    passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
+    return replace(diagnoses, passed=passed)
+
+
+def _mend_each(
+    server: Reached, option: str, mend: Callable[[Reached], _Result], *, named_too: bool = False
+) -> list[_Result]:
+    def attempt(node: Reached) -> _Result | None:
+        try:
+            return mend(node)
+        except PlanOnly:
+            return None
+
+    results = masters.mend_each(server, option, attempt, named_too=named_too)
+    done = [result for result in results if result is not None]
+    if len(done) < len(results):
+        raise PlanOnly
+    return done
+
+
+def heal(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[[HealPlan], None],
+    done: Callable[[str], None] = lambda _step: None,
+    reached: Callable[[Reached], None] = lambda _server: None,
+) -> Healed:
+    """Make a server accept writes again after a failed fsync.
+
+    Args:
+        target: As for `doctor`.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        agree: Called with the plan first; if it raises, nothing is changed.
+        done: Called after each step.
+        reached: Called with the server before any plan; each master of a Redis Cluster gets a plan.
+
+    Raises:
+        UsageError: An address is invalid.
+        TargetError: `target.not_healed`: the disk still fails; or the server does not answer.
+        AccessError: The server refuses the credentials.
+        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+    """
+
+    def mend(node: Reached) -> Healed:
+        return heal_server(HealTarget(node.address, node.name), node.commands, agree, done)
+
+    with reach(target, spec, redis_url=True) as server:
+        reached(server)
+        results = _mend_each(server, "--heal", mend)
+    if server.kind != "cluster":
+        return results[0]
+    steps = tuple(f"{result.target}: {step}" for result in results for step in result.steps)
+    return Healed(server.name, steps, sum(result.seconds for result in results), tuple(results))
+
+
+def switch_on(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[["SwitchOnPlan"], None],
+    done: Callable[[str], None] = lambda _step: None,
+    reached: Callable[[Reached], None] = lambda _server: None,
+) -> "SwitchedOn":
+    """Turn a server's append-only file on, and keep an older one that it replaces.
+
+    Args:
+        target: As for `doctor`.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        agree: Called with the plan first; if it raises, nothing is changed.
+        done: Called after each step.
+        reached: As for `heal`.
+
+    Raises:
+        DataError: Another server runs in its folder, or the disk has no room.
+        SturdisError: As for `heal`.
+    """
+    from sturdis.health.doctor.mend.switch_on import SwitchedOn
+    from sturdis.health.doctor.mend.switch_on import switch_on as turn_on
+
+    def mend(node: Reached) -> SwitchedOn:
+        return turn_on(node.address, node.name, node.commands, agree, done)
+
+    with reach(target, spec, redis_url=True) as server:
+        reached(server)
+        results = _mend_each(server, "--append-only", mend, named_too=True)
+    if server.kind != "cluster":
+        return results[0]
+    kept = tuple(path for result in results for path in result.kept)
+    seconds = sum(result.seconds for result in results)
+    verify = server.commands.sturdis("verify")
+    return SwitchedOn(results[0].facts, kept, seconds, verify, tuple(results))
+
+
+def free_memory(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    agree: Callable[["CleanupPlan"], None],
+    reached: Callable[[Reached], None] = lambda _server: None,
+    searching: Callable[["Coverage"], None] | None = None,
+    deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
+) -> "Freed":
+    """Delete completed jobs and old events until memory is no longer full.
+
+    Args:
+        target: As for `doctor`.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        agree: Called with the plan first; if it raises, nothing is deleted.
+        reached: As for `heal`.
+        searching: Called with the progress of the search for queues.
+        deleted: Called after each step with the jobs and events deleted so far on that server.
+
+    Raises:
+        SturdisError: As for `heal`.
+    """
+    from sturdis.health.doctor.mend import cleanup
+
+    def mend(node: Reached) -> "Freed":
+        return cleanup.free_memory(
+            node.address,
+            node.name,
+            node.commands,
+            agree,
+            searching=searching,
+            deleted=deleted,
+            origin=server.origin,
+        )
+
+    with reach(target, spec, redis_url=True) as server:
+        server.require_master("doctor --free-memory")
+        reached(server)
+        results = _mend_each(server, "--free-memory", mend)
+    return cleanup.sum_freed(server.name, results) if server.kind == "cluster" else results[0]
+
+
+@dataclass(frozen=True)
+class MovedPod:
+    """A pod that was moved off a node."""
+
+    declared: NodeOffPlan
+    node: str
+    """Its new node."""
+    seconds: float
+    """Time from the confirmation until it serves."""
+
+
+def declare_off(
+    request: ClusterRequest,
+    spec: Spec | None = None,
+    *,
+    node: str,
+    agree: Callable[[NodeOffPlan], None],
+    done: Callable[[str], None] = lambda _step: None,
+    waiting: Callable[[Progress], None] = lambda _progress: None,
+) -> MovedPod:
+    """Declare a node off, and wait until the pod serves on another one.
+
+    Args:
+        request: The cluster.
+        spec: The deployment's spec; None: `load_spec()`.
+        node: The node. The caller must know that it is off.
+        agree: Called with the plan first; if it raises, nothing is changed.
+        done: Called after each step.
+        waiting: Called at least once a second until the pod serves.
+
+    Raises:
+        UsageError: The namespace is invalid.
+        ClusterError: `cluster.node`: the node is visibly on; or a right is missing, a step was
+            refused, or the pod does not serve in time.
+    """
+    from sturdis.health.doctor.observe import cluster as observe_cluster
+    from sturdis.health.verify.cluster_target import restart_seconds
+    from sturdis.health.verify.environment import connect_as_deployed
+    from sturdis.model.render.network import lost_node_notice
+
+    with connect_as_deployed(request, spec) as (cluster, wanted):
+        named = observe_cluster.find_node(cluster, node)
+        observer = observe_cluster.ClusterObserver(cluster, wanted, request.password, on_node=node)
+        facts = observer.look()
+        seconds = restart_seconds(wanted) + progress.SPARE_SECONDS
+        plan = nodes.off(named, facts, seconds, clients_hang=bool(lost_node_notice(wanted)))
+        missing = cluster.missing(nodes.rights(wanted.namespace))
+        rights.refuse_unallowed(missing, cluster.commands)
+        agree(plan)
+        start = time.monotonic()
+        if not plan.is_declared:
+            observe_cluster.set_taint(cluster, node)
+            done(f"set the taint {nodes.SPELLED} on node {node}")
+        if plan.pod_uid is not None:
+            # as Kubernetes' pod garbage collector would, but that runs only every 20 s
+            observe_cluster.delete_pod(cluster, wanted, plan.pod_uid, plan.pod_name)
+            done(f"deleted pod {plan.pod_name}")
+        return MovedPod(plan, _follow(cluster, wanted, plan, waiting), time.monotonic() - start)
+
+
+def _follow(
+    cluster: "Cluster", spec: Spec, plan: NodeOffPlan, waiting: Callable[[Progress], None]
+) -> str:
+    """Wait until the pod serves on another node, and return that node."""
+    from sturdis.access.kubernetes import watch
+
+    def has_moved(state: DeploymentState) -> bool:
+        return _node_of(state) != plan.node and progress.serves(state)
+
+    commands = cluster.commands
+    member = int(plan.pod_name.rpartition("-")[2]) if metadata.is_replicated(spec) else None
+    state = watch.wait(
+        watch.DeploymentWatch(cluster, spec, plan.seconds, member).scenes(),
+        has_moved,
+        lambda state: (progress.stage(state), troubles(state, commands)),
+        waiting,
+    )
+    if isinstance(state, Progress):
+        raise state.overdue(
+            "cluster.not_serving",
+            f"node {plan.node} is declared off, but {plan.pod_name} is not serving on another one "
+            f"after {plan.seconds:.0f} s",
+            commands.kubectl("get", "pods,pvc,events"),
+        )
+    return _node_of(state)
+
+
+def _node_of(state: DeploymentState) -> str:
+    return "" if state.pod is None else str(state.pod["spec"].get("nodeName", ""))
+
+
+def declare_returned(
+    request: ClusterRequest, spec: Spec | None = None, *, node: str, dry_run: bool = False
+) -> bool:
+    """Undo `declare_off` for a node that is back; False if it was not declared off.
+
+    Raises:
+        UsageError: The namespace is invalid.
+        ClusterError: `cluster.node`: it does not exist, or is not back; or a right is missing.
+    """
+    from sturdis.access.kubernetes.api import connect
+    from sturdis.health.doctor.observe import cluster as observe_cluster
+
+    with connect(request, spec or load_spec()) as (cluster, _wanted):
+        if not nodes.returned(observe_cluster.find_node(cluster, node), cluster.commands):
+            return False
+        missing = cluster.missing([Right("patch", NODE, "")])
+        rights.refuse_unallowed(missing, cluster.commands)
+        if not dry_run:
+            observe_cluster.remove_taint(cluster, node)
+        return True

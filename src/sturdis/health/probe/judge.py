@@ -1,0 +1,108 @@
+"""Decides from samples of a queue whether workers are processing its jobs.
+
+A healthy worker must never be restarted, so any possible explanation for waiting jobs passes.
+"""
+
+from collections.abc import Mapping
+from enum import Enum
+
+from msgspec import Struct
+
+from sturdis.model.bullmq import releases, suggest
+from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+
+REFUSALS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
+"""Errors by which a server refuses writes, and with them every worker that wants a job."""
+
+
+class State(Enum):
+    """Whether the jobs of a queue are taken."""
+
+    TAKEN = "ok"
+    STUCK = "stuck"
+    UNKNOWN = "unknown"
+
+
+class Verdict(Struct, frozen=True):
+    """The answer about one queue."""
+
+    queue: str
+    state: State
+    why: str
+    exists: bool | None = None
+    """None: the queue could not be read."""
+    nearest: Queue | None = None
+    """The queue that may have been meant, if this one does not exist."""
+
+
+class Sample(Struct, frozen=True):
+    """A queue at one moment."""
+
+    snapshot: QueueSnapshot
+    locked: int = 0
+    """Active jobs whose worker renews their lock."""
+    is_busy: bool = False
+    """Whether a worker is connected although no active job has a lock.
+
+    A CPU-bound worker cannot renew its locks.
+    """
+    exists: bool = True
+
+    @property
+    def position(self) -> object:
+        """A value that changes whenever a job is started or finished."""
+        return self.snapshot.next_jobs, [self.snapshot.counts.get(state) for state in FINISHED]
+
+
+def reason(first: Sample, now: Sample) -> str:
+    """Return why the queue's workers may be healthy; empty if nothing explains the wait."""
+    queue, waiting = now.snapshot, now.snapshot.waiting
+    reasons = (
+        (queue.is_paused, "it is paused"),
+        (not waiting, "no job waits"),
+        (queue.is_limited, f"its rate limit holds {_jobs(waiting)} back"),
+        (now.locked, f"{_jobs(now.locked)} in work, {waiting} waiting"),
+        (now.is_busy, "its worker is connected, and works on a job that has lost its lock"),
+        (now.position != first.position, f"jobs are taken, {waiting} waiting"),
+    )
+    return next((why for applies, why in reasons if applies), "")
+
+
+def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
+    """Return the verdict on a queue without keys or workers; it may just not be in use yet."""
+    why = "there is no such queue"
+    if nearest:
+        why += f"; {suggest.question(nearest)}"
+    elif queue.name.isdecimal() and queue.prefix != "bull":
+        why += f"; to name a server, write redis://{queue.base}"
+    return Verdict(queue.base, State.UNKNOWN, why, exists=False, nearest=nearest)
+
+
+def conclude(
+    name: str, last: Sample, refused: Mapping[str, int], seconds: float, *, is_stale: bool = False
+) -> Verdict:
+    """Return the verdict on a queue whose jobs waited all the time.
+
+    Args:
+        name: The queue's name.
+        last: The last sample.
+        refused: How often the server refused writes meanwhile, by error.
+        seconds: For how long the queue was watched.
+        is_stale: Whether the samples are from a replica that has lost its master.
+    """
+    if is_stale:
+        why = "this replica has lost its master, so it does not see whether jobs are taken"
+        return Verdict(name, State.UNKNOWN, why, exists=True)
+    if refused:
+        errors = ", ".join(sorted(refused))
+        why = f"the server refuses writes ({errors}), and a restart of workers changes nothing"
+        return Verdict(name, State.UNKNOWN, why, exists=True)
+    why = f"{_jobs(last.snapshot.waiting)} waiting, and none was taken in {seconds:.0f} s"
+    release = last.snapshot.release
+    known = releases.defects(release, by_sentinels=False)
+    upgrade = f", and upgrade BullMQ {release} to {known[0].better}" if known else ""
+    return Verdict(name, State.STUCK, f"{why}: restart its workers{upgrade}", exists=True)
+
+
+def _jobs(count: int) -> str:
+    return "1 job" if count == 1 else f"{count} jobs"

@@ -1,0 +1,119 @@
+"""The registry of checks, one module per topic. A test compares docs/checks.md with it."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.verify.checks import (
+    access,
+    bullmq,
+    cluster,
+    lasting,
+    lost_node,
+    managed,
+    memory,
+    persistence,
+    sentinel,
+    server,
+    slots,
+)
+from sturdis.health.verify.checks.check import Check, UndecidedError
+from sturdis.health.verify.checks.server_errors import link_to_causes
+from sturdis.health.verify.checks.settings import UNIVERSAL
+from sturdis.health.verify.report import ServerReport
+from sturdis.model.facts import Features, ServerFacts, Unseen
+from sturdis.model.precautions import saving_first
+from sturdis.model.report import Finding, Verdict
+from sturdis.model.spec import Spec
+
+CHECKS: Sequence[Check] = (
+    *access.ANSWERING,
+    managed.QUOTA,
+    *server.SERVER,
+    *persistence.PERSISTENCE,
+    *lasting.LASTING,
+    *memory.MEMORY,
+    *access.AROUND,
+    *bullmq.BULLMQ,
+    *slots.SLOT_CHECKS,
+    *sentinel.SENTINEL,
+    *cluster.CLUSTER,
+    cluster.PLACEMENT,
+    lost_node.LOST_NODE,
+)
+"""All checks, in the order they are shown."""
+
+ON_REQUEST = "persistence.restart"
+"""The check that runs, and is listed, only with `--restart`."""
+
+IN_CLUSTER = frozenset(row.id for row in cluster.CLUSTER)
+"""The checks that run, and are listed, only with `--context`."""
+
+
+WITH_SLOTS = frozenset(row.id for row in slots.SLOT_CHECKS)
+"""The checks that run, and are listed, only where a queue's keys must share a hash slot."""
+
+OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
+"""The checks that run, and are listed, only if sentinels are known."""
+
+OF_QUEUES = frozenset(
+    {"bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "slots.names"}
+)
+"""The checks that judge each queue by itself."""
+
+
+def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
+    """Return the settings that the checks declare, and those that their advice depends on."""
+    declared = (name for row in rows for name in row.settings)
+    return tuple(sorted({*declared, *UNIVERSAL}))
+
+
+def check(spec: Spec, facts: ServerFacts) -> ServerReport:
+    """Return the result of every check that applies to the server of `facts`."""
+    applicable = [row for row in CHECKS if _applies(row, spec, facts)]
+    findings = link_to_causes([_with_parts(row, spec, facts) for row in applicable])
+    return ServerReport(facts.address, findings, facts.coverage)
+
+
+def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:
+    if row.id == ON_REQUEST:
+        return facts.restarted is not None
+    if row is managed.QUOTA:
+        return managed.has_quota(facts)
+    if row.id in WITH_SLOTS:
+        failed_without_tags = isinstance(facts.features, Features) and facts.features.needs_tags
+        return facts.slots is not None or facts.needs_tags or failed_without_tags
+    if row.id in OF_SENTINELS:
+        return facts.sentinels is not None
+    enabled_by_spec = {
+        cluster.PLACEMENT.id: spec.topology == "sentinel",
+        lost_node.LOST_NODE.id: spec.pod.lost_node_seconds is not None,
+    }
+    if row.id in enabled_by_spec:
+        return facts.cluster is not None and enabled_by_spec[row.id]
+    return row.id not in IN_CLUSTER or facts.cluster is not None
+
+
+def _with_parts(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
+    """Return a check's finding, with a sub-finding in `parts` for each queue that causes it."""
+    overall = _finding(row, spec, facts)
+    is_problem = overall.verdict in (Verdict.WARN, Verdict.FAIL)
+    if row.id not in OF_QUEUES or not is_problem or isinstance(facts.queues, Unseen):
+        return overall
+    parts = []
+    for snapshot in facts.queues:
+        part, queue = _finding(row, spec, replace(facts, queues=(snapshot,))), snapshot.queue
+        if part.verdict is overall.verdict:
+            parts.append(replace(part, queue=queue.name, prefix=queue.prefix, db=queue.db))
+    return replace(overall, parts=tuple(parts))
+
+
+def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
+    try:
+        result = managed.judge(row, spec, facts)
+    except UndecidedError as undecided:
+        result = undecided.judgement
+    why, problem = result.why or row.why, result.problem or row.problem
+    do = cluster.by_git(managed.offered(result.do, facts), spec, facts)
+    do = saving_first(do, facts.commands)
+    return Finding(row.id, row.promise, result.seen, result.verdict, why, do, problem)

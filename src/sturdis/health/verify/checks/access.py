@@ -1,0 +1,258 @@
+"""Checks on access: whether the server answers and takes writes, who can connect, and metrics."""
+
+from collections.abc import Mapping
+from urllib.parse import urlsplit
+
+from sturdis.health.verify.checks.check import (
+    Check,
+    Judgement,
+    failed,
+    info,
+    is_dragonfly,
+    known,
+    not_applicable,
+    number,
+    passed,
+    unknown,
+    unseen,
+    warned,
+)
+from sturdis.health.verify.checks.server_errors import (
+    judge_error,
+    judge_pause,
+    judge_replica,
+    restore_replicas,
+)
+from sturdis.health.verify.checks.settings import (
+    SAVE_FIRST,
+    change,
+    has_our_file,
+    safe_restart,
+    setting,
+)
+from sturdis.model import replies
+from sturdis.model.address import LOOPBACK, Address
+from sturdis.model.commands import shell_command
+from sturdis.model.facts import (
+    ClusterFacts,
+    Machine,
+    NoScrape,
+    NotVisible,
+    Refused,
+    RoundTrip,
+    ServerFacts,
+    Unseen,
+)
+from sturdis.model.manifests import NETWORK_POLICY
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+
+NETWORK = ("redis://", "rediss://")
+"""Prefixes of addresses that have a host."""
+
+
+def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
+    ping = known(facts.ping, facts.commands.redis("acl", "whoami"))
+    if ping.text == "PONG":
+        return passed(f"PONG after {ping.milliseconds:.1f} ms")
+    return judge_error(ping.text, facts)
+
+
+def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
+    result = facts.round_trip
+    if facts.writes_paused:
+        return judge_pause(facts)
+    if isinstance(result, Unseen):
+        return unseen(result, facts.commands.redis("acl", "whoami"))
+    if isinstance(result, Refused):
+        return judge_error(result.reason, facts)
+    if result.read == result.written and result.deleted == 1:
+        return passed(f"{result.key}: written, read back the same, deleted")
+    evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {result.deleted} keys"
+    return failed(evidence, facts.commands.redis("info", "replication"))
+
+
+MOVED = "use the server that they were moved to; this one only keeps what it had"
+"""The advice for an old server that `sturdis migrate` has made read-only."""
+
+
+def _role(spec: Spec, facts: ServerFacts) -> Judgement:
+    if info(facts, "role") == "master":
+        return passed(f"master, with {number(facts, 'connected_slaves')} replicas")
+    master = Address(info(facts, "master_host"), number(facts, "master_port"))
+    if not master.port:
+        return failed("it refuses writes, and follows no server: its jobs were moved", MOVED)
+    return judge_replica(spec, facts, master)
+
+
+def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
+    field = "min_slaves_good_slaves"  # INFO has it only where writes depend on replicas
+    fields = known(facts.info, facts.commands.redis("info", "replication"))
+    if field not in fields:
+        info(facts, "role")  # a proxy may leave out the whole section
+        return passed("writes do not depend on replicas")
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    wanted = max(1, replies.number(config, "min-replicas-to-write"))
+    evidence = f"{number(facts, field)} of the {wanted} that a write needs are connected"
+    if number(facts, field) >= wanted:
+        if "min-replicas-to-write" not in config:
+            if isinstance(facts.round_trip, RoundTrip):
+                return passed(f"{number(facts, field)} are connected, and a write was accepted")
+            setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
+        return passed(evidence)
+    if spec.archive.max_loss is not None or replies.archivers(fields):
+        return failed("the archive is too far behind, or its archiver is gone", AWAIT_ARCHIVE)
+    do = restore_replicas(facts.commands)
+    is_alone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
+    if is_alone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
+        do += "\nonly if it is meant to run alone, without any replica or archiver: "
+        do += change(facts, {"min-replicas-to-write": "0"})
+    return failed(evidence, do)
+
+
+AWAIT_ARCHIVE = (
+    "see what the archiver says, and whether its store can be written: the server accepts writes "
+    "again when the archive has caught up"
+)
+"""The advice when writes are refused because the archiver has fallen behind."""
+
+
+def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
+    scrape, do = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
+    if isinstance(scrape, NotVisible):
+        return not_applicable(scrape.reason, do)
+    if isinstance(scrape, Unseen):
+        return unknown(scrape.reason, do)
+    show = shell_command("curl", "-s", scrape.url)
+    if facts.cluster is not None and scrape.url.startswith("/"):
+        show = facts.commands.kubectl("get", "--raw", scrape.url)
+    if isinstance(scrape, NoScrape):
+        judge = unknown if scrape.timed_out else failed
+        return judge(scrape.reason, show)
+    up = scrape.samples.get("redis_up")
+    if up == 1:
+        return passed(f"redis_up 1 at {scrape.url}")
+    shown = "no redis_up" if up is None else f"redis_up {up:g}"
+    return failed(f"{shown} at {scrape.url}", show)
+
+
+def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
+    if known(facts.password_required, facts.commands.redis("ping")):
+        return passed("a password is required")
+    if is_dragonfly(facts):
+        return _access_to_dragonfly(facts)
+    bind = setting(facts, "bind")
+    listening = [address.removeprefix("-") for address in bind.split()]
+    if listening and all(address in LOOPBACK for address in listening):
+        return _local_only(facts, f"only this machine can connect: bind {bind}")
+    if setting(facts, "protected-mode") == "yes" and not (bind and _is_before_7(facts)):
+        return _local_only(facts, "protected-mode refuses other machines")
+    if facts.cluster is not None:
+        return _access_in_cluster(facts.cluster)
+    shown = bind or "every address"
+    return warned(
+        f"no password is required, and the server listens on {shown}",
+        "set requirepass, or bind 127.0.0.1, in the server's redis.conf; then "
+        + safe_restart(facts),
+    )
+
+
+def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
+    """Judge a Dragonfly without a password. Its bind address is visible only on its host."""
+    listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
+    shown = ", ".join(listening)
+    if listening and all(address in LOOPBACK for address in listening):
+        return _local_only(facts, f"only this machine can connect: it listens on {shown}")
+    evidence = f"listens on {shown}" if listening else "does not show where it listens"
+    bind = ", or with --bind=127.0.0.1" if listening else ""
+    return warned(
+        f"no password is required, and Dragonfly {evidence}",
+        f"start it with --requirepass=PASSWORD{bind}. "
+        + SAVE_FIRST.format(save=facts.commands.redis("save")),
+    )
+
+
+def _is_before_7(facts: ServerFacts) -> bool:
+    """Return whether the release is one in which any `bind` turns protected mode off."""
+    return info(facts, "redis_version").startswith(("5.", "6."))
+
+
+def _local_only(facts: ServerFacts, reason: str) -> Judgement:
+    """Judge a server that accepts only local clients. Reaching it remotely suggests a proxy."""
+    host = urlsplit(facts.address).hostname
+    if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
+        return unknown(
+            f"no password; {reason}, yet it answers at {host}, perhaps through a proxy",
+            "set a password, or check who can reach that address",
+        )
+    return passed(f"no password, but {reason}")
+
+
+def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
+    apply = cluster.commands.sturdis("apply")
+    do = f"access: {{passwordSecret: NAME, networkPolicy: true}} in the spec, then {apply}"
+    for ref, live in cluster.live.items():
+        if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
+            return unknown(f"no password is required; {live.reason}", do)
+        if ref.kind == NETWORK_POLICY and isinstance(live, dict):
+            evidence = f"no password; {ref} exists, but not every network enforces such policies"
+            return unknown(evidence, do)
+    return warned("no password is required, and every pod in the cluster can reach the port", do)
+
+
+ANSWERING = (
+    Check(
+        "ping",
+        "PING is answered with PONG",
+        "LOADING, MISCONF and NOAUTH are replies too, but from a server that cannot be used.",
+        _ping,
+        problem="the server does not answer PING with PONG",
+        fail=Severity.CRITICAL,
+        settings=("dir",),
+    ),
+    Check(
+        "roundtrip",
+        "a key can be written, read and deleted",
+        "A server that refuses writes stops every queue, and may still answer PING.",
+        _round_trip,
+        problem="a key cannot be written, read and deleted",
+    ),
+    Check(
+        "role",
+        "the server is a master",
+        "Writes to a replica are refused or lost, and its workers loop on errors.",
+        _role,
+        problem="the server is a replica",
+        fail=Severity.CRITICAL,
+    ),
+    Check(
+        "replicas",
+        "enough replicas are connected for writes",
+        "Below min-replicas-to-write the server refuses every job, and still answers PING.",
+        _replicas,
+        problem="writes are refused: too few replicas are connected",
+        fail=Severity.CRITICAL,
+        settings=("min-replicas-to-write",),
+    ),
+)
+"""The checks that the server answers and accepts writes. They are shown first."""
+
+AROUND = (
+    Check(
+        "metrics",
+        "the metrics endpoint reports redis_up 1",
+        "Without metrics, alerts stay silent when they are needed.",
+        _metrics,
+        problem="no metrics are available",
+        fail=Severity.MINOR,
+    ),
+    Check(
+        "access",
+        "only authorised clients can connect",
+        "Anyone who can connect can read and delete every job.",
+        _access,
+        problem="anyone who reaches the port can connect",
+        settings=("bind", "port", "protected-mode"),
+    ),
+)
+"""The checks on metrics and access control, shown after those on the server itself."""

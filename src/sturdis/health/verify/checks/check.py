@@ -1,0 +1,251 @@
+"""The `Check` type, and accessors for facts that raise `UndecidedError` if a fact is missing."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from msgspec import Struct
+
+from sturdis.model import servers
+from sturdis.model.facts import NOT_TRIED, ClusterFacts, LiveObject, NotVisible, ServerFacts, Unseen
+from sturdis.model.manifests import Manifest, Ref
+from sturdis.model.report import Severity, Verdict
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
+
+Fact = TypeVar("Fact")
+
+
+WRITING = "add --write: it writes only below sturdis:verify, and cleans up"
+"""The advice for a test that was skipped because it would write."""
+
+
+NO_QUEUE = "no BullMQ queue was found on this server"
+
+
+class Judgement(Struct, frozen=True):
+    """The result of a check: verdict, evidence, and what to type next."""
+
+    verdict: Verdict
+    seen: str
+    do: str = ""
+    problem: str = ""
+    """A more specific headline than `Check.problem`; empty keeps that one."""
+    why: str = ""
+    """A more specific explanation than `Check.why`; empty keeps that one."""
+
+
+class Check(Struct, frozen=True):
+    """A requirement on the server (`promise`), and the function that judges whether it holds."""
+
+    id: str
+    promise: str
+    why: str
+    judge: Callable[[Spec, ServerFacts], Judgement]
+    problem: str
+    """The headline of a warning or failure."""
+    fail: Severity | None = None
+    """The severity that `doctor` gives a failure; None if `doctor` does not report it."""
+    warn: Severity | None = None
+    """The severity that `doctor` gives a warning; None if `doctor` does not report it."""
+    settings: tuple[str, ...] = ()
+    """The settings that `judge` reads; only declared ones are requested from the server."""
+
+
+class UndecidedError(Exception):
+    """A fact that the check needs is missing. `judgement` becomes the check's result."""
+
+    def __init__(self, judgement: Judgement) -> None:
+        super().__init__(judgement.seen)
+        self.judgement = judgement
+
+
+def passed(seen: str) -> Judgement:
+    """Return a pass."""
+    return Judgement(Verdict.PASS, seen)
+
+
+def warned(seen: str, do: str, *, problem: str = "") -> Judgement:
+    """Return a warning: the requirement is met, but at risk."""
+    return Judgement(Verdict.WARN, seen, do, problem)
+
+
+def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement:
+    """Return a failure."""
+    return Judgement(Verdict.FAIL, seen, do, problem, why)
+
+
+def unknown(reason: str, do: str) -> Judgement:
+    """Return an unknown result: there is no evidence either way."""
+    return Judgement(Verdict.UNKNOWN, reason, do)
+
+
+def unseen(fact: Unseen, do: str) -> Judgement:
+    """Return the result for a missing fact: unknown, with the advice `do`.
+
+    If a write test was merely skipped, it is "not applicable", with the advice to add `--write`.
+    """
+    return not_applicable(fact.reason, WRITING) if fact == NOT_TRIED else unknown(fact.reason, do)
+
+
+def not_applicable(reason: str, do: str) -> Judgement:
+    """Return a "not applicable" result: nothing to check, or nothing visible from here."""
+    return Judgement(Verdict.NOT_APPLICABLE, reason, do)
+
+
+def known(fact: Fact | Unseen | NotVisible, do: str) -> Fact:
+    """Return `fact` if it was observed. `do` is the advice in case it was not.
+
+    Raises:
+        UndecidedError: It is missing.
+    """
+    if isinstance(fact, NotVisible):
+        raise UndecidedError(not_applicable(fact.reason, do))
+    if isinstance(fact, Unseen):
+        raise UndecidedError(unseen(fact, do))
+    return fact
+
+
+def in_cluster(facts: ServerFacts) -> ClusterFacts:
+    """Return the facts about the Kubernetes deployment.
+
+    Raises:
+        UndecidedError: The server was not reached through a cluster.
+    """
+    if facts.cluster is None:
+        do = f"{sturdis()} verify --context CONTEXT"
+        raise UndecidedError(not_applicable("not reached through a cluster", do))
+    return facts.cluster
+
+
+def known_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
+    """Return the manifest of a live Kubernetes object.
+
+    Raises:
+        UndecidedError: It could not be read, or does not exist, which is a failure.
+    """
+    manifest = known(live, "get permission to read it, then run this again")
+    if manifest is None:
+        raise UndecidedError(failed(f"{ref} does not exist", do))
+    return manifest
+
+
+def info(facts: ServerFacts, field: str) -> str:
+    """Return one field of INFO.
+
+    Raises:
+        UndecidedError: INFO was refused, or has no such field.
+    """
+    do = facts.commands.redis("info")
+    fields = known(facts.info, do)
+    if field not in fields:
+        if servers.is_dragonfly(fields):
+            raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", do))
+        provider = facts.provider
+        if provider is not None and not provider.is_container:
+            # Running INFO again would show the user no more than it has shown us.
+            undecided = not_applicable if field in provider.info_omits else unknown
+            look_elsewhere = f"see the console and metrics of {provider.name}"
+            raise UndecidedError(
+                undecided(f"{provider.name} does not report {field}", look_elsewhere)
+            )
+        raise UndecidedError(unknown(f"INFO has no field {field}", do))
+    return fields[field]
+
+
+def number(facts: ServerFacts, field: str) -> int:
+    """Return one field of INFO that is a whole number.
+
+    Raises:
+        UndecidedError: INFO was refused, or the field is missing or is not a number.
+    """
+    value = info(facts, field)
+    if not value.isascii() or not value.isdigit():
+        raise UndecidedError(
+            unknown(f"INFO says {field}:{value}, not a number", facts.commands.redis("info"))
+        )
+    return int(value)
+
+
+def is_dragonfly(facts: ServerFacts) -> bool:
+    """Return whether the server is a Dragonfly."""
+    return not isinstance(facts.info, Unseen) and servers.is_dragonfly(facts.info)
+
+
+def require_forks(facts: ServerFacts) -> None:
+    """Skip the check unless the server forks to persist its data.
+
+    Raises:
+        UndecidedError: It is a Dragonfly.
+    """
+    if is_dragonfly(facts):
+        do = facts.commands.redis("info", "memory")
+        raise UndecidedError(not_applicable("Dragonfly does not fork", do))
+
+
+def memory_limit(facts: ServerFacts) -> int:
+    """Return maxmemory, in bytes.
+
+    Raises:
+        UndecidedError: None is set, or it is not known.
+    """
+    limit = number(facts, "maxmemory")
+    if limit == 0:
+        do = facts.commands.redis("config", "get", "maxmemory")
+        raise UndecidedError(not_applicable("no maxmemory is set", do))
+    return limit
+
+
+def is_cache(facts: ServerFacts) -> bool:
+    """Return whether the server looks like a cache: it evicts keys, and has no queue.
+
+    A server that is empty or has a spec is not a cache, since it may be about to get its first
+    queue. The search for queues must have been complete.
+    """
+    if not (facts.may_be_cache and facts.coverage.is_complete):
+        return False
+    if facts.has_spec or isinstance(facts.info, Unseen) or isinstance(facts.sample, Unseen):
+        return False
+    is_limited = facts.info.get("maxmemory", "0") != "0"
+    evicts = is_limited and facts.info.get("maxmemory_policy", "noeviction") != "noeviction"
+    return evicts and facts.sample.total > 0 and not facts.queues
+
+
+def require_queues(facts: ServerFacts) -> None:
+    """Skip the check if the server is only a cache.
+
+    Raises:
+        UndecidedError: The server evicts keys and has no queue.
+    """
+    if is_cache(facts):
+        show_policy = facts.commands.redis("config", "get", "maxmemory-policy")
+        raise UndecidedError(
+            not_applicable(f"{NO_QUEUE}, and it evicts keys as a cache", show_policy)
+        )
+
+
+def require_all_queues(facts: ServerFacts) -> None:
+    """Make the check unknown unless the search for queues was complete.
+
+    Raises:
+        UndecidedError: There may be more queues.
+    """
+    if not facts.coverage.is_complete:
+        verify = facts.commands.sturdis("verify")
+        do = f"from a machine nearer to the server, or with more rights: {verify}"
+        raise UndecidedError(unknown(f"there may be more queues: {facts.coverage}", do))
+
+
+def require_append_only(facts: ServerFacts) -> None:
+    """Skip the check unless the AOF is enabled.
+
+    Raises:
+        UndecidedError: The AOF is off, or INFO does not say.
+    """
+    if info(facts, "aof_enabled") == "0":
+        do = facts.commands.redis("config", "get", "appendonly")
+        raise UndecidedError(not_applicable("the append-only file is off", do))
+
+
+def percent(part: int, whole: int) -> float:
+    """Return `part` as a percentage of `whole`, and 100 if `whole` is 0."""
+    return 100 * part / whole if whole else 100.0

@@ -1,0 +1,94 @@
+"""The check that Longhorn moves the pod when `pod.lostNodeSeconds` has it evicted."""
+
+import json
+
+from sturdis.access.kubernetes import longhorn
+from sturdis.health.verify.checks.check import (
+    Check,
+    Judgement,
+    failed,
+    in_cluster,
+    known,
+    passed,
+    unknown,
+)
+from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts
+from sturdis.model.manifests import SERVICE, Manifest, Ref, selects
+from sturdis.model.render import metadata, network, workload
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+
+BY_HAND = "docs/failures.md#node-failure says how to move the pod by hand"
+
+
+def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
+    cluster = in_cluster(facts)
+    seconds, limit = _eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
+    evicted = f"the pod is evicted from a lost node after {seconds} s"
+    if seconds is None or seconds > limit:
+        live = "the pod is never evicted from a lost node" if seconds is None else evicted
+        return failed(f"{live}; the spec says {limit} s", cluster.commands.sturdis("apply"))
+    if reason := _why_not_longhorn(cluster):
+        return unknown(f"{evicted}; whether anything moves it then is not known: {reason}", BY_HAND)
+    show = cluster.commands.kubectl(
+        "get", longhorn.RESOURCE, longhorn.POLICY, namespace=longhorn.NAMESPACE
+    )
+    setting = known(cluster.node_down_policy, f"{show}    should show {longhorn.STATEFUL_SETS}")
+    policy = setting.get("value") or longhorn.NOTHING
+    evidence = f"Longhorn's {longhorn.POLICY} is {policy}"
+    if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
+        notes = (f"{evicted}, and {evidence}", _client_notice(spec, cluster))
+        return passed("; ".join(filter(None, notes)))
+    # Keep the policy's effect on Deployments: other workloads may rely on it.
+    wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
+    patch = cluster.commands.kubectl(
+        "patch", longhorn.RESOURCE, longhorn.POLICY, "--type", "merge",
+        "--patch", json.dumps({"value": wanted}), namespace=setting["metadata"]["namespace"],
+    )  # fmt: skip
+    return failed(
+        f"{evicted}, but stays there: {evidence}",
+        f"{patch}    holds for the whole cluster: Longhorn then moves every StatefulSet's pod "
+        "that has one of its volumes, also off a node that is only cut off and still writes",
+    )
+
+
+def _eviction_seconds(pod: Manifest) -> int | None:
+    """Return how long a pod tolerates an unreachable node; None if it does so forever."""
+    for toleration in pod["spec"].get("tolerations") or ():  # the first match counts
+        has_key = toleration.get("key", "") in ("", workload.UNREACHABLE)
+        has_effect = toleration.get("effect", "") in ("", "NoExecute")
+        if has_key and has_effect and not toleration.get("value"):
+            seconds: int | None = toleration.get("tolerationSeconds")
+            return seconds
+    return 0
+
+
+def _client_notice(spec: Spec, cluster: ClusterFacts) -> str:
+    """Return what clients need to notice a lost node; empty if the proxies do that."""
+    service = cluster.live.get(Ref(SERVICE, spec.name, spec.namespace))
+    if metadata.has_proxy(spec) and isinstance(service, dict) and selects(service, cluster.pod):
+        return "clients need socketTimeout until the Service leads to the proxy"
+    return network.lost_node_notice(spec)
+
+
+def _why_not_longhorn(cluster: ClusterFacts) -> str:
+    """Return why Longhorn's node-down policy may not apply to the volume; empty if it does."""
+    if isinstance(cluster.node_down_policy, NotVisible):
+        return cluster.node_down_policy.reason
+    if not isinstance(cluster.claim, dict):
+        return "its claim was not seen"
+    provisioner = longhorn.provisioner(cluster.claim)
+    if provisioner == longhorn.DRIVER:
+        return ""
+    return f"its volume is from {provisioner or 'no provisioner'}, not from {longhorn.DRIVER}"
+
+
+LOST_NODE = Check(
+    "cluster.lost_node",
+    "the pod leaves a lost node by itself",
+    "Kubernetes never replaces a StatefulSet's pod on a silent node: jobs wait for a person.",
+    _lost_node,
+    problem="the pod would stay on a lost node",
+    fail=Severity.SERIOUS,
+)
+"""The check that applies only in a cluster, with `pod.lostNodeSeconds`."""

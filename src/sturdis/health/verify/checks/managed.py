@@ -1,0 +1,211 @@
+"""Adapts checks and advice to managed services, and checks their storage quota."""
+
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from sturdis.health.verify.checks.check import (
+    Check,
+    Judgement,
+    failed,
+    info,
+    known,
+    not_applicable,
+    number,
+    passed,
+    percent,
+    require_queues,
+    warned,
+)
+from sturdis.health.verify.checks.memory import USED_WARN
+from sturdis.health.verify.checks.server_errors import free_storage
+from sturdis.model import providers, replies, servers
+from sturdis.model.facts import ServerFacts
+from sturdis.model.precautions import may_empty
+from sturdis.model.providers import Provider
+from sturdis.model.report import Finding, Severity, Verdict
+from sturdis.model.spec import Spec
+from sturdis.text.units import human_bytes
+
+OF_THE_MACHINE = frozenset(
+    {
+        "memory.hugepages", "memory.overcommit", "memory.room", "persistence.disk",
+        "persistence.folder", "persistence.lasting", "persistence.loaded", "persistence.snapshots",
+        "settings.lasting",
+    }
+)  # fmt: skip
+"""Checks on the host, which customers of a managed service can neither see nor change."""
+
+OF_THE_FILE = frozenset(
+    {"persistence.appendfsync", "persistence.fsync", "persistence.rewrite", "persistence.write"}
+)
+"""Checks on the append-only file."""
+
+OLDEST_FOR_BULLMQ = (6, 2, 0)
+
+STORED, STORAGE_LIMIT = "total_data_size", "max_data_size"
+"""Fields of Upstash's INFO. Its used_memory is only that of a cache in front of the data."""
+
+
+def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
+    """Return the result of a check, in the terms of the server's provider if it has one.
+
+    Raises:
+        UndecidedError: A fact is missing.
+    """
+    provider = facts.provider
+    if provider is None or provider.is_container:
+        return row.judge(spec, facts)
+    if row.id in OF_THE_MACHINE:
+        return _left_to(provider, f"this is up to {provider.name}")
+    if row.id in OF_THE_FILE and provider.persistence != "file":
+        return _left_to(provider, f"{provider.name} has no append-only file")
+    override = _PROVIDER_JUDGES.get(row.id)
+    judgement = (override and override(provider, facts)) or row.judge(spec, facts)
+    if row.id in OF_THE_FILE and judgement.verdict in (Verdict.FAIL, Verdict.WARN):
+        return replace(judgement, do=f"ask the support of {provider.name}: the disk is theirs")
+    return judgement
+
+
+def _left_to(provider: Provider, reason: str) -> Judgement:
+    return not_applicable(reason, f"see the documentation of {provider.name}")
+
+
+def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
+    require_queues(facts)
+    no_aof = f"{provider.name} has no append-only file"
+    if provider.persistence == "built in":
+        return _left_to(provider, f"{no_aof}; by its documentation, {provider.durability}")
+    if provider.persistence == "file":
+        if info(facts, "aof_enabled") == "1":
+            return passed("appendonly yes")
+        no_aof = "appendonly no"
+    replicas = number(facts, "connected_slaves")
+    if not replicas:
+        return failed(
+            f"{no_aof}, and no replica is connected",
+            provider.more_durable,
+            problem="one node has the only copy of the jobs",
+            why="If it fails or is replaced, every job since its last snapshot is lost, or all.",
+        )
+    evidence = (
+        f"{no_aof}; {replicas} {'replica has' if replicas == 1 else 'replicas have'} the data too"
+    )
+    if provider.persistence == "file":
+        return warned(evidence, provider.more_durable)
+    return not_applicable(evidence, "a failover can lose the last writes; keep backups as well")
+
+
+def _release(provider: Provider, facts: ServerFacts) -> Judgement:
+    """Judge a managed server's version. Providers number and patch their builds themselves.
+
+    For example, Redis 7.1.0 exists only on ElastiCache.
+    """
+    product, _version = servers.told(known(facts.info, facts.commands.redis("info", "server")))
+    version = info(facts, f"{product}_version")
+    release = servers.release_of(product, version)
+    if release is not None and release.version < OLDEST_FOR_BULLMQ:
+        newer = may_empty(f"choose a newer engine version at {provider.name}")
+        return warned(f"{release} is older than BullMQ recommends", newer)
+    return not_applicable(
+        f"{provider.name} reports {product} {version}, and patches its servers itself",
+        f"apply the updates that {provider.name} offers",
+    )
+
+
+def _defects(provider: Provider, _facts: ServerFacts) -> Judgement:
+    return _left_to(provider, f"the patches of {provider.name} cannot be seen")
+
+
+def _limit(provider: Provider, facts: ServerFacts) -> Judgement | None:
+    fields = known(facts.info, facts.commands.redis("info", "memory"))
+    if STORAGE_LIMIT in fields or not replies.number(fields, "maxmemory"):
+        return _left_to(provider, f"the plan at {provider.name} sets the limit")
+    return None
+
+
+def _used(provider: Provider, facts: ServerFacts) -> Judgement | None:
+    if has_quota(facts):
+        return _left_to(provider, "the check quota judges the storage")
+    return None
+
+
+def _access(provider: Provider, facts: ServerFacts) -> Judgement | None:
+    if known(facts.password_required, facts.commands.redis("ping")):
+        return None
+    return warned(
+        "no password is required",
+        f"turn on authentication at {provider.name}, unless only your own network reaches it",
+    )
+
+
+_PROVIDER_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | None]] = {
+    "access": _access,
+    "memory.maxmemory": _limit,
+    "memory.used": _used,
+    "persistence.appendonly": _durability,
+    "server.defects": _defects,
+    "server.version": _release,
+}
+"""Overrides for managed services, by check id. If one returns None, the normal check runs."""
+
+
+def offered(do: str, facts: ServerFacts) -> str:
+    """Return advice without the lines that send a command which the provider refuses."""
+    provider = facts.provider
+    if provider is None:
+        return do
+    lines, refused = do.splitlines(), []
+    for command in provider.refuses:
+        command_line = facts.commands.redis(*command.split())
+        if any(command_line in line for line in lines):
+            is_partial = command == "config" and provider.shows_some_settings
+            refused.append("CONFIG for most settings" if is_partial else command.upper())
+            lines = [line for line in lines if command_line not in line]
+    if refused:
+        lines.append(
+            f"{provider.name} refuses {' and '.join(refused)}: see its console and metrics, or ask "
+            f"its support. Settings are changed {provider.settings}"
+        )
+    return "\n".join(lines)
+
+
+def has_quota(facts: ServerFacts) -> bool:
+    """Return whether the server says how much its plan may store."""
+    return replies.number(facts.seen_info, STORAGE_LIMIT) > 0
+
+
+def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
+    stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
+    share = percent(stored, limit)
+    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f} %"
+    if stored >= limit:
+        return failed(evidence, free_storage(facts.commands))
+    if share > USED_WARN:
+        nearly = "the plan's quota is nearly used up"
+        return Judgement(Verdict.WARN, evidence, free_storage(facts.commands), nearly)
+    return passed(evidence)
+
+
+QUOTA = Check(
+    "quota",
+    "the plan's quota is not used up",
+    "Beyond it the provider refuses commands, and no job is added or processed.",
+    _storage,
+    problem="the plan's quota is used up",
+    fail=Severity.CRITICAL,
+    warn=Severity.SERIOUS,
+)
+
+
+def used_up(reply: str) -> Finding:
+    """Return the only finding for a server that refuses commands because its quota is used up."""
+    return Finding(
+        QUOTA.id,
+        QUOTA.promise,
+        reply,
+        Verdict.FAIL,
+        QUOTA.why,
+        providers.RAISE_QUOTA,
+        QUOTA.problem,
+    )

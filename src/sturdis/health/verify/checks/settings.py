@@ -1,0 +1,437 @@
+"""The server's settings: their values, and how to change one so that it stays changed."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.health.verify.checks.check import (
+    Judgement,
+    UndecidedError,
+    failed,
+    is_dragonfly,
+    not_applicable,
+    number,
+    passed,
+    unknown,
+)
+from sturdis.model import replies
+from sturdis.model.commands import shell_command
+from sturdis.model.facts import Machine, Neighbour, NotVisible, ServerFacts, Unseen
+from sturdis.model.precautions import may_empty
+from sturdis.model.providers import Provider
+from sturdis.model.spec import MAXMEMORY_PERCENT
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import human_bytes
+
+IN_INFO = {
+    "maxclients": "maxclients",
+    "maxmemory": "maxmemory",
+    "maxmemory-policy": "maxmemory_policy",
+}
+"""The INFO field of each setting that INFO also reports."""
+
+UNIVERSAL = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
+"""Settings of every Redis and Valkey: a server that does not show one of them hides it."""
+
+SWITCHED = {"0": "no", "1": "yes"}
+"""Maps INFO's `aof_enabled` to the value of `appendonly`."""
+
+WHERE_MANAGED = (
+    "where the server is managed: its provider's console or parameter group, or its redis.conf"
+)
+
+SETS_SEVERAL = 7
+"""The first major release whose CONFIG SET takes several settings."""
+
+MIB, GIB = 2**20, 2**30
+
+FULL_PERCENT = 80
+"""Percentage of a suggested maxmemory that may be in use. Above it, `memory.used` warns."""
+
+
+class Chart(Struct, frozen=True):
+    """A Helm chart whose pods write the server's configuration file anew at each start."""
+
+    name: str
+    where: str
+    """The key in the chart's values that holds server settings."""
+
+
+VALKEY_HELM = Chart("valkey-helm", "valkeyConfig")
+
+CHARTS: Mapping[str, Chart] = {
+    "/data/conf/redis.conf": Chart("redis-ha", "redis.config"),
+    "/data/conf/valkey.conf": VALKEY_HELM,
+    "/valkey-conf/valkey.conf": VALKEY_HELM,
+    "/usr/local/etc/redis/redis.conf": Chart("CloudPirates", "config.content"),
+}
+"""Known charts, by the path of their configuration file: docs/checks.md#settings-that-last."""
+
+
+def hidden_settings(facts: ServerFacts) -> str:
+    """Return why settings are hidden, as on managed services; empty if they are not."""
+    if isinstance(facts.config, NotVisible):
+        return facts.config.reason
+    if isinstance(facts.config, Unseen) or is_dragonfly(facts):
+        return ""
+    missing = [name for name in UNIVERSAL if name not in facts.config]
+    return "CONFIG GET shows only some settings" if missing else ""
+
+
+def setting(facts: ServerFacts, name: str) -> str:
+    """Return the value of one setting, from INFO if CONFIG GET does not show it.
+
+    Raises:
+        UndecidedError: It cannot be seen, or the server has no such setting.
+    """
+    if isinstance(facts.config, Mapping) and name in facts.config:
+        return facts.config[name]
+    if (value := _from_info(facts, name)) is not None:
+        return value
+    if reason := hidden_settings(facts):
+        raise UndecidedError(unknown(f"{name}: {reason}", f"look up {name} {where_managed(facts)}"))
+    do = facts.commands.redis("config", "get", name)
+    if isinstance(facts.config, Unseen):
+        raise UndecidedError(unknown(f"{name}: {facts.config.reason}", do))
+    lacks = not_applicable if is_dragonfly(facts) else unknown
+    raise UndecidedError(lacks(f"{name}: this server has no such setting", do))
+
+
+def _from_info(facts: ServerFacts, name: str) -> str | None:
+    info = facts.seen_info
+    if name == "appendonly":
+        return SWITCHED.get(info.get("aof_enabled", ""))
+    return info.get(IN_INFO.get(name, ""))
+
+
+def expect(
+    facts: ServerFacts, name: str, wanted: str, *, accept: Callable[[str], bool]
+) -> Judgement:
+    """Judge one setting; a failure says how to change it to the wanted value.
+
+    Raises:
+        UndecidedError: Its value is not known.
+    """
+    value = setting(facts, name)
+    if accept(value):
+        return passed(f"{name} {value}")
+    return failed(f"{name} {value}", change(facts, {name: wanted}))
+
+
+def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    """Return advice on changing settings, both at run time and permanently."""
+    if facts.provider is not None and not facts.provider.is_container:
+        return _change_at(facts.provider, values)
+    if hidden_settings(facts):
+        return _change_elsewhere(values)
+    if is_dragonfly(facts):
+        return _change_flags(facts, values)
+    if facts.slots is not None:
+        return f"{_change_here(facts, values)}\nthen the same on its replicas"
+    return _change_here(facts, values)
+
+
+FLAGS = {
+    "maxclients": "--maxclients={}",
+    "maxmemory": "--maxmemory={}",
+    "maxmemory-policy": "--cache_mode=false",
+}
+"""Dragonfly's command-line flag for each Redis setting that is checked on it."""
+
+
+def _change_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    flags = " ".join(FLAGS.get(name, name).format(value) for name, value in values.items())
+    return f"start it with {flags}. {SAVE_FIRST.format(save=facts.commands.redis('save'))}"
+
+
+SAVE_FIRST = "Before it is restarted, {save}    must say OK: it has no append-only file"
+"""Advice before restarting Dragonfly, which loses all writes since its last snapshot."""
+
+
+def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    """Return how to change settings of this server alone."""
+    command = _set(facts, values)
+    if has_our_file(facts):
+        return command
+    if "appendonly" in values:
+        if shares_files(facts):
+            return "persistence.folder comes first: turning it on replaces files that another uses"
+        if owners := [other.name for other in neighbours(facts) if other.shares_only_aof]:
+            migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
+            return (
+                f"turning it on here would replace the append-only file of {owners[0]}. Start a "
+                "new server with `appendonly yes` in a folder of its own; then\n"
+                f"{migrate}    moves all jobs there"
+            )
+        if not _is_folder_here(facts):
+            return _turn_on_by_hand(facts, command)
+        switch_on = facts.commands.sturdis("doctor", "--append-only")
+        return f"{switch_on}    turns it on without a restart; it first backs up old data files"
+    return f"{command}\n{how_to_keep(facts, values)}"
+
+
+def _is_folder_here(facts: ServerFacts) -> bool:
+    machine = facts.machine
+    return isinstance(machine, Machine) and not isinstance(machine.disk_free, NotVisible)
+
+
+def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
+    """Return the steps of `doctor --append-only`, for a server in a container or elsewhere."""
+    config = facts.config if isinstance(facts.config, Mapping) else {}
+    if config.get("dir") == "":
+        return (
+            f"its folder was deleted: move the jobs to a new server, as `{sturdis()} migrate` does"
+        )
+    file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
+    names = shell_command(file, config.get("dbfilename", "dump.rdb"))
+    keep = (
+        f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
+        'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
+    )
+    return (
+        "turn it on without a restart. First back up old data files, in its container (docker exec "
+        f"-it NAME sh) or on its machine:\n`{keep}`\n"
+        f"{facts.commands.redis('bgsave')}    takes a snapshot, in case the next step crashes\n"
+        f"{command}\n"
+        f"{facts.commands.sturdis('verify')}    says how to keep it on; do not restart until then"
+    )
+
+
+def safe_restart(facts: ServerFacts) -> str:
+    """Return the advice to restart the server, with a precaution if that could lose its data."""
+    return restarting(facts, "restart the server")
+
+
+def restarting(facts: ServerFacts, step: str) -> str:
+    """Return advice that involves a restart, marked as risky if the server may come back empty.
+
+    Only a self-hosted server that started with its AOF on is known to keep its data.
+    """
+    is_managed = facts.provider is not None or bool(hidden_settings(facts))
+    return step if is_on_since_start(facts) and not is_managed else may_empty(step)
+
+
+def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
+    redis, values = facts.commands.redis, _with_units(values)
+    major = facts.seen_info.get("redis_version", "").partition(".")[0]
+    if major.isdecimal() and int(major) >= SETS_SEVERAL:
+        return redis("config", "set", *(word for pair in values.items() for word in pair))
+    return " && ".join(redis("config", "set", name, value) for name, value in values.items())
+
+
+def has_our_file(facts: ServerFacts) -> bool:
+    """Return whether the server starts with the settings of its spec."""
+    return facts.guarded or facts.cluster is not None
+
+
+def where_managed(facts: ServerFacts) -> str:
+    """Return where the settings of a server that hides them are changed."""
+    return facts.provider.settings if facts.provider else WHERE_MANAGED
+
+
+def more_room(facts: ServerFacts, otherwise: str) -> str:
+    """Return the provider's advice on a larger plan, or `otherwise` if there is no such plan."""
+    if facts.provider is None or facts.provider.is_container:
+        return otherwise
+    return facts.provider.larger_plan
+
+
+def _change_at(provider: Provider, values: Mapping[str, str]) -> str:
+    offers = {
+        "appendonly": provider.more_durable,
+        "maxclients": provider.larger_plan,
+        "maxmemory": provider.larger_plan,
+        "maxmemory-policy": provider.no_eviction,
+    }
+    steps = [offers[name] for name in values if name in offers]
+    if others := {name: value for name, value in values.items() if name not in offers}:
+        step = f"set {_lines(others)} {provider.settings}, as far as it is offered there"
+        steps.append(may_empty(step))
+    return "\n".join(dict.fromkeys(steps))
+
+
+def _change_elsewhere(values: Mapping[str, str]) -> str:
+    if "appendonly" in values:
+        step = "turn on persistence where the server is managed, such as its provider's console"
+        return (
+            f"{may_empty(step)}. Do not just add `appendonly yes` to the redis.conf of a server of "
+            "your own: it would start empty. Allow CONFIG there first"
+        )
+    return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
+
+
+def _lines(values: Mapping[str, str], before: str = "") -> str:
+    lines = (shell_command(f"{before}{name}", value) for name, value in _with_units(values).items())
+    return ", ".join(f"`{line}`" for line in lines)
+
+
+def _with_units(values: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the settings with maxmemory in the largest unit that keeps it exact."""
+    size = replies.number(values, "maxmemory")
+    for unit, factor in (("gb", GIB), ("mb", MIB)):
+        if size and size % factor == 0:
+            return {**values, "maxmemory": f"{size // factor}{unit}"}
+    return values
+
+
+def round_limit(size: int) -> int:
+    """Round a memory limit down to whole GiB or MiB, if that loses at most a tenth."""
+    return next((size - size % unit for unit in (GIB, MIB) if size >= 10 * unit), size)
+
+
+AFTER_A_RESTART = (
+    "If it has restarted in the meantime, run verify first: it would load an outdated file"
+)
+
+
+def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
+    """Return the other servers that may use the same files, as far as they can be seen."""
+    others = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
+    return () if isinstance(others, NotVisible) else others
+
+
+def rivals(facts: ServerFacts) -> list[Neighbour]:
+    """Return the servers that write a file which this one writes now, or that may do so."""
+    is_aof_off = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "0"
+    sharing = (neighbour for neighbour in neighbours(facts) if neighbour.files != ())
+    return [neighbour for neighbour in sharing if not (is_aof_off and neighbour.shares_only_aof)]
+
+
+def shares_files(facts: ServerFacts) -> bool:
+    """Return whether another server writes the same files, or may do so."""
+    return bool(rivals(facts))
+
+
+def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    """Return how to make settings that were changed with CONFIG SET outlast a restart."""
+    lines = _lines(values)
+    info = facts.seen_info
+    file = info.get("config_file", "")
+    if chart := CHARTS.get(file):
+        return restarting(
+            facts,
+            f"before the next restart, also set {lines} in the values of the chart ({chart.name}: "
+            f"{chart.where}), or in the file that is mounted as {file}",
+        )
+    warning = f". {AFTER_A_RESTART}" if "appendonly" in values else ""
+    if provider := facts.provider:
+        step = (
+            f"before the next restart, also put {_lines(values, before='--')} {provider.settings}"
+        )
+        if "appendonly" in values:
+            step += f", and keep the data folder on a {provider.name} volume"
+        return may_empty(step) + warning
+    if not file:
+        return _keep_in_command(facts, values, is_container=info.get("process_id") == "1") + warning
+    if others := [neighbour.name for neighbour in neighbours(facts) if neighbour.reads_config]:
+        return (
+            f"give this server a configuration file of its own, with {lines}: {others[0]} reads "
+            f"{file} too, and would start empty with `appendonly yes`"
+        )
+    where = f"before the next restart, also set {lines} in {file}, or where that file is made"
+    if "appendonly" not in values:
+        return where
+    return (
+        f"{where}; but not if another server reads that, too, even one that is stopped: without an "
+        f"append-only file it would start empty. {AFTER_A_RESTART}"
+    )
+
+
+def _keep_in_command(facts: ServerFacts, values: Mapping[str, str], *, is_container: bool) -> str:
+    where = "the command that starts the server"
+    if is_container:
+        where = "the container's command (Compose: command, bitnami: commonConfiguration)"
+    step = (
+        f"before the next restart, also add {_lines(values, before='--')} to {where}, along with "
+        "any other settings you changed"
+    )
+    if not is_container:
+        return step
+    if "appendonly" in values:
+        step += ", and keep its data folder on a volume"
+    return restarting(facts, step)  # changing the command recreates the container
+
+
+def wrote_snapshot(info: Mapping[str, str]) -> bool:
+    """Return whether INFO shows that the running process wrote the RDB in its folder."""
+    succeeded = info.get("rdb_last_bgsave_status") == "ok"  # rdb_saves counts failures too
+    return succeeded and info.get("rdb_saves", "0") != "0" and info["rdb_bgsave_in_progress"] == "0"
+
+
+def is_file_complete(facts: ServerFacts) -> bool:
+    """Return whether the append-only file is on, and holds all data.
+
+    After `appendonly yes` it does so once the first rewrite is done. If the setting is saved before
+    that, a server that is killed starts empty.
+    """
+    info = facts.seen_info
+    running = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
+    return (
+        info.get("aof_enabled") == "1"
+        and info.get("aof_last_bgrewrite_status") == "ok"
+        and all(info.get(field, "0") == "0" for field in running)
+    )
+
+
+def is_on_since_start(facts: ServerFacts) -> bool:
+    """Return whether the server certainly started with its append-only file on.
+
+    Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
+    """
+    info = facts.seen_info
+    changes = facts.changes
+    if not is_file_complete(facts):
+        return False
+    if "aof_rewrites" in info:
+        never_rewritten = info["aof_rewrites"] == "0"
+    else:  # before Redis 7.0
+        never_rewritten = info.get("aof_last_rewrite_time_sec") == "-1"
+    is_untouched = changes.is_role_only or not changes.made
+    return has_our_file(facts) or (changes.counted and (never_rewritten or is_untouched))
+
+
+def bytes_in_use(facts: ServerFacts) -> int:
+    """Return the size of the data, in memory or on disk, whichever is larger.
+
+    Raises:
+        UndecidedError: It is not known.
+    """
+    return max(number(facts, "used_memory"), replies.number(facts.seen_info, "aof_base_size"))
+
+
+def usable_memory(facts: ServerFacts) -> int:
+    """Return the memory that the server may use: its cgroup's or its machine's; 0 if unknown."""
+    limit = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
+    return limit if isinstance(limit, int) else 0
+
+
+def limit_memory(facts: ServerFacts, wanted: int) -> str:
+    """Return how to set maxmemory to `wanted` (0: unknown), unless the data needs more.
+
+    Without a spec or a limit of the server's own, the reader chooses: the machine may be shared.
+    With another policy than noeviction, a limit alone would let the server evict keys.
+
+    Raises:
+        UndecidedError: The size of the data is not known.
+    """
+    used = bytes_in_use(facts)
+    if not wanted or 100 * used <= FULL_PERCENT * wanted:
+        saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
+        saved_policy = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
+        policies = {setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
+        policy = {} if policies == {"noeviction"} else {"maxmemory-policy": "noeviction"}
+        host_memory = replies.number(facts.seen_info, "total_system_memory")
+        if facts.has_spec or 0 < usable_memory(facts) < host_memory:
+            return change(facts, {"maxmemory": str(wanted)} | policy)
+        return (
+            f"choose a SIZE in mb or gb: well above the {human_bytes(used)} in use, so that your "
+            f"largest backlog fits, and at most {MAXMEMORY_PERCENT} % of the memory that you can "
+            f"spare for this server\n{change(facts, {'maxmemory': 'SIZE'} | policy)}"
+        )
+    grow = restarting(facts, "give the server more memory first")
+    return (
+        f"{grow}, or delete what nobody needs: {human_bytes(used)} are in use, too much for a "
+        f"maxmemory of {human_bytes(wanted)}. A lower limit than the data would refuse writes or "
+        "evict keys"
+    )

@@ -1,0 +1,481 @@
+"""A Kubernetes deployment as a target of `verify`."""
+
+import datetime as dt
+from collections.abc import Sequence
+from contextlib import suppress
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.known_queues import KnownQueues
+from sturdis.access.kubernetes import errors, longhorn, open_transaction
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.port_forward import PortForward
+from sturdis.access.metrics import http
+from sturdis.access.reach.pod import ReachedPod
+from sturdis.access.reach.sentinel_pods import Serving
+from sturdis.errors import AccessError, ClusterError, TargetError
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.health.verify.restart import RestartPlan, restart_server
+from sturdis.model import liveness, manifests
+from sturdis.model import spec as specs
+from sturdis.model.facts import (
+    NOT_TRIED,
+    ClusterFacts,
+    LiveObject,
+    Machine,
+    NoScrape,
+    NotVisible,
+    PingFromPod,
+    Refused,
+    Restarted,
+    Scrape,
+    ServerFacts,
+    Unseen,
+    not_searched,
+)
+from sturdis.model.manifests import NAMESPACE, POD, SERVICE, Kind, Manifest, Ref, ref_of
+from sturdis.model.render import metadata, objects, workload
+from sturdis.model.render.workload import USER
+from sturdis.model.spec import Spec
+
+RUN_SECONDS = 60
+"""The test pod's activeDeadlineSeconds, which ends it even if Sturdis is killed."""
+
+LEFT_SECONDS = 5 * RUN_SECONDS
+"""Age in seconds after which a test pod is a leftover of an interrupted run."""
+
+COMPONENT = "verify"
+
+ENDED = ("Succeeded", "Failed")
+
+CONTAINER = "client"
+
+PROMETHEUS_KINDS = (
+    Kind("monitoring.coreos.com", "v1", "Prometheus", "prometheuses"),
+    Kind("monitoring.coreos.com", "v1alpha1", "PrometheusAgent", "prometheusagents"),
+)
+"""The kinds of the Prometheus operator that select ServiceMonitors."""
+
+
+def ping_from_new_pod(
+    cluster: Cluster,
+    spec: Spec,
+    image: str,
+    host: str,
+    *,
+    left_seconds: float = LEFT_SECONDS,
+    port: int | None = None,
+) -> PingFromPod | Unseen:
+    """Send PING to `host` from a new pod, and remove it and those that earlier runs left.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment that `host` belongs to.
+        image: The server's image, which has redis-cli and is known to be pullable.
+        host: The address for clients.
+        left_seconds: Age after which the test pod of an earlier run is deleted.
+        port: The port at that address; None: `objects.client_port`.
+    """
+    try:
+        if not cluster.may("delete", POD, spec.namespace):  # the pod would remain
+            return Unseen("not tested from another pod: this user may not delete pods")
+        _sweep(cluster, spec, left_seconds)
+        return _run_pod(cluster, _pod(spec, image, host, port or objects.client_port(spec)))
+    except ClusterError as error:
+        return Unseen(f"not tested from another pod: {errors.because(error).reason}")
+
+
+def _run_pod(cluster: Cluster, pod: Manifest) -> PingFromPod | Unseen:
+    ref = ref_of(pod)
+    try:
+        cluster.apply(pod)
+        return _outcome(cluster, ref)
+    finally:
+        with suppress(ClusterError):  # the pod ends by itself, and the next run removes it
+            cluster.delete(ref)
+
+
+def _outcome(cluster: Cluster, ref: Ref) -> PingFromPod | Unseen:
+    last: Manifest = {}
+    for last in cluster.watch(POD, ref.namespace, name=ref.name, seconds=RUN_SECONDS):
+        status = last.get("status", {})
+        if status.get("phase") in ENDED or is_stuck(status):
+            break
+    status = last.get("status", {})
+    output = "\n".join(_message(container) for container in _containers(status))
+    if "reply " not in output:
+        return Unseen(f"the pod that was to test it did not run: {reason(status)}")
+    lines = (line.split(" ", 1) for line in output.splitlines() if " " in line)
+    return kubernetes_pod.read_answer(dict(lines))
+
+
+def _message(container: Manifest) -> str:
+    terminated = container.get("state", {}).get("terminated") or {}
+    return str(terminated.get("message", ""))
+
+
+def is_stuck(status: Manifest) -> bool:
+    """Return whether a container waits for something that needs intervention."""
+    waiting = (container.get("state", {}).get("waiting", {}) for container in _containers(status))
+    return any(
+        "Err" in state.get("reason", "") or "BackOff" in state.get("reason", "")
+        for state in waiting
+    )
+
+
+def _containers(status: Manifest) -> list[Manifest]:
+    return list(status.get("containerStatuses", ()))
+
+
+def reason(status: Manifest) -> str:
+    """Return why a pod is not running, from its status."""
+    for container in _containers(status):
+        state = container.get("state", {})
+        if details := state.get("waiting") or state.get("terminated"):
+            return f"{details.get('reason', '')} {details.get('message', '')}".strip()
+    for condition in status.get("conditions", ()):
+        if condition.get("status") == "False" and condition.get("message"):
+            return str(condition["message"])
+    return str(status.get("message") or status.get("phase") or "its status is empty")
+
+
+def _sweep(cluster: Cluster, spec: Spec, left_seconds: float) -> None:
+    """Delete the pods that interrupted runs left."""
+    now = dt.datetime.now(dt.UTC)
+    for pod in cluster.list(POD, spec.namespace, labels=_labels(spec)):
+        created = dt.datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
+        if (now - created).total_seconds() > left_seconds:
+            ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
+            with suppress(ClusterError):
+                cluster.delete(ref, uid=pod["metadata"]["uid"])
+
+
+def _labels(spec: Spec) -> dict[str, str]:
+    """Return labels that no Service of the deployment selects."""
+    return {"app.kubernetes.io/name": f"{spec.name}-verify", metadata.COMPONENT: COMPONENT}
+
+
+def _pod(spec: Spec, image: str, host: str, port: int) -> Manifest:
+    script = f"{{ {kubernetes_pod.ASK}}} > /dev/termination-log"
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "name": f"{spec.name}-verify-{uuid4().hex[:8]}",
+            "namespace": spec.namespace,
+            "labels": _labels(spec) | metadata.client_label(spec),
+        },
+        "spec": confined(
+            [
+                {
+                    "name": CONTAINER,
+                    "image": image,
+                    "command": ["sh", "-c", script, "sh", host, "", str(port)],
+                    "env": _login(spec),
+                }
+            ]
+        ),
+    }
+
+
+def confined(
+    containers: Sequence[Manifest], *, seconds: int = RUN_SECONDS, memory: str = "64Mi"
+) -> Manifest:
+    """Return the spec of a short-lived pod that Pod Security `restricted` admits.
+
+    Args:
+        containers: Its containers, without security context and resources.
+        seconds: Its activeDeadlineSeconds.
+        memory: The memory limit of each container.
+    """
+    limits = {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": memory}}
+    return {
+        "restartPolicy": "Never",
+        "activeDeadlineSeconds": seconds,
+        "terminationGracePeriodSeconds": 0,
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "securityContext": workload.run_as(USER),
+        "containers": [
+            {**container, "securityContext": workload.confined(), "resources": limits}
+            for container in containers
+        ],
+    }
+
+
+def _login(spec: Spec) -> list[Manifest]:
+    """Return the environment through which the kubelet passes the password to the pod."""
+    secret = spec.access.password_secret
+    if secret is None:
+        return []
+    key = {"name": secret, "key": metadata.PASSWORD_KEY, "optional": True}
+    return [{"name": "REDISCLI_AUTH", "valueFrom": {"secretKeyRef": key}}]
+
+
+class ClusterTarget(ReachedPod):
+    """The deployment of a spec in a cluster, reached through the API server.
+
+    Args:
+        cluster: The cluster.
+        spec: The deployment's spec.
+        password: The password of the ACL user `sturdis`; None reads it from the spec's Secret.
+        metrics_url: Its metrics endpoint; None: read through the API server.
+        read_only: Whether to write nothing, and to start no pod.
+        serving: The pod that clients write to; None looks it up.
+        known: As for `RedisTarget`.
+
+    Raises:
+        ClusterError: `cluster.no_pod`, or the user may not read the pod.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        password: str | None = None,
+        *,
+        metrics_url: str | None = None,
+        read_only: bool = False,
+        serving: Serving | None = None,
+        known: KnownQueues | None = None,
+    ) -> None:
+        super().__init__(cluster, spec, password, serving=serving)
+        self._metrics_url = metrics_url
+        self._read_only = read_only
+        self._known = known
+
+    def observe(self) -> ServerFacts:
+        """Collect the facts about the server and its objects.
+
+        Raises:
+            ClusterError: The API server no longer answers.
+        """
+        pod_view = kubernetes_pod.look_from_pod(
+            self._cluster,
+            self._pod,
+            self._place.pod,
+            container=self._place.container,
+            folder=metadata.DATA_FOLDER,
+            host=self._place.host,
+            port=self._client_port(),
+        )
+        facts = self._server()
+        machine: Machine | Unseen = pod_view if isinstance(pod_view, Unseen) else pod_view.machine
+        scrape = self._scrape() if self._metrics_url is None else facts.scrape
+        return replace(
+            facts,
+            address=str(self),
+            machine=machine,
+            scrape=scrape,
+            cluster=self._objects(pod_view if isinstance(pod_view, Unseen) else pod_view.asked),
+            sentinels=self._serving.sentinels,
+        )
+
+    def plan_restart(self) -> RestartPlan | NotVisible:
+        """Return the restart plan, or why there is none: with replicas, a restart is a failover."""
+        if metadata.is_replicated(self._spec):
+            return NotVisible("of several servers another takes over, and this one copies it")
+        how = "delete the pod; its StatefulSet creates a new one"
+        agreed = self._cluster.commands.sturdis("verify", "--restart", "--yes")
+        return RestartPlan(str(self), how, restart_seconds(self._spec), agreed)
+
+    def restart(self) -> Restarted | Refused | Unseen:
+        """Restart the server, and return whether a marker survived.
+
+        Raises:
+            TargetError: The server does not answer before the restart.
+            AccessError: The server refuses the credentials.
+            ClusterError: The port cannot be reached.
+        """
+        with self.explained():
+            return restart_server(self.address, self._delete_pod, restart_seconds(self._spec))
+
+    def _delete_pod(self) -> Refused | Unseen | None:
+        """Delete the pod by UID, so never its replacement. Return None on success, else why not."""
+        pod = self._place.pod
+        try:
+            live = self._cluster.get(pod)
+            if live is None:
+                return Unseen(f"{pod} is gone already")
+            self._cluster.delete(pod, uid=live["metadata"]["uid"])
+        except ClusterError as error:
+            forbidden = error.code == "cluster.forbidden"
+            return errors.because(error) if forbidden else Refused(f"{error.what}: {error.why}")
+        return None
+
+    def _server(self) -> ServerFacts:
+        """Collect the facts that the server itself gives, through the forwarded port."""
+        try:
+            with self.explained():
+                return RedisTarget(
+                    self.address,
+                    self._cluster.commands,
+                    metrics_url=self._metrics_url,
+                    guarded=self._is_guarded(),
+                    read_only=self._read_only,
+                    known=self._known,
+                ).observe()
+        except (ClusterError, TargetError, AccessError) as error:
+            return self._nothing_seen(errors.because(error))
+
+    def _nothing_seen(self, reason: Unseen) -> ServerFacts:
+        return ServerFacts(
+            address="",
+            commands=self._cluster.commands,
+            ping=reason,
+            config=reason,
+            info=reason,
+            guarded=self._is_guarded(),
+            machine=reason,
+            password_required=reason,
+            round_trip=reason,
+            scrape=reason,
+            job=reason,
+            features=reason,
+            sample=reason,
+            queues=reason,
+            coverage=not_searched(reason),
+        )
+
+    def _is_guarded(self) -> bool:
+        """Return whether the pod was started by the spec's start script."""
+        config = self._live(self._place.config)
+        return objects.is_guarded(self._place, self._pod, config)
+
+    def _scrape(self) -> Scrape | NoScrape | Unseen:
+        pod, port = self._place.pod, workload.exporter_port(self._spec)
+        path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}:{port}/proxy/metrics"
+        try:
+            # the policy admits Prometheus, but not the API server's proxy
+            if self._spec.access.network_policy:
+                with PortForward(self._cluster, pod, port) as forward:
+                    forward.try_once()
+                    return http.fetch_through(forward.path, path)
+            return http.read(path, self._cluster.proxied(path))
+        except ClusterError as error:
+            if error.code in {"cluster.forbidden", "cluster.lost"}:
+                return errors.because(error)
+            return NoScrape(path, f"{error.what}: {error.why}")
+
+    def _objects(self, from_its_own_pod: PingFromPod | Unseen) -> ClusterFacts:
+        is_ready = manifests.is_ready(self._pod)
+        return ClusterFacts(
+            events=() if is_ready else kubernetes_pod.events(self._cluster, self._spec.namespace),
+            logs={} if is_ready else kubernetes_pod.logs(self._cluster, self._pod),
+            commands=self._cluster.commands,
+            pod=self._pod,
+            claim=self._live(self._place.claim),
+            host=self._place.host,
+            wanted=self._place.wanted,
+            live={ref: self._live(ref) for ref in map(ref_of, self._place.wanted)},
+            services=self._services(),
+            from_another_pod=self._from_another_pod(),
+            from_its_own_pod=from_its_own_pod,
+            prometheuses=self._prometheuses(),
+            namespace_labels=self._namespace_labels(),
+            nodes=self._nodes(),
+            node_down_policy=self._node_down_policy(),
+            open_transaction=self._open_transaction(),
+        )
+
+    def _open_transaction(self) -> str | Unseen:
+        if workload.has_start_script(self._pod):
+            return ""
+        return open_transaction.find(self._cluster, self._place.pod, self._place.container)
+
+    def _node_down_policy(self) -> Manifest | NotVisible | Unseen:
+        if self._spec.pod.lost_node_seconds is None:
+            return Unseen("the spec has no pod.lostNodeSeconds")
+        try:
+            return _read_node_down_policy(self._cluster)
+        except ClusterError as error:
+            return _unseen(error)
+
+    def _nodes(self) -> dict[str, str] | Unseen:
+        if not metadata.is_replicated(self._spec):
+            return {}
+        try:
+            return kubernetes_pod.nodes_of_servers(self._cluster, self._spec)
+        except ClusterError as error:
+            return _unseen(error)
+
+    def _prometheuses(self) -> tuple[Manifest, ...] | Unseen:
+        if not self._spec.monitoring.service_monitor:
+            return Unseen("the spec has no ServiceMonitor")
+        try:
+            served = filter(self._cluster.serves, PROMETHEUS_KINDS)
+            return tuple(prometheus for kind in served for prometheus in self._cluster.list(kind))
+        except ClusterError as error:
+            return _unseen(error)
+
+    def _namespace_labels(self) -> dict[str, str] | Unseen:
+        live = self._live(Ref(NAMESPACE, self._spec.namespace))
+        if isinstance(live, dict):
+            return dict(live["metadata"].get("labels") or {})
+        return Unseen(live.reason if live else "the namespace does not exist")
+
+    def _live(self, ref: Ref) -> LiveObject:
+        try:
+            live = self._cluster.get(ref)
+            if live is None and ref.kind.group and not self._cluster.serves(ref.kind):
+                return NotVisible(f"the cluster does not know {ref.kind.kind}")
+        except ClusterError as error:
+            return _unseen(error)
+        return live
+
+    def _services(self) -> tuple[Manifest, ...] | Unseen:
+        try:
+            return tuple(self._cluster.list(SERVICE, self._spec.namespace))
+        except ClusterError as error:
+            return _unseen(error)
+
+    def _from_another_pod(self) -> PingFromPod | Unseen:
+        if self._read_only:
+            return NOT_TRIED
+        images = {
+            container["name"]: container["image"] for container in self._pod["spec"]["containers"]
+        }
+        image = images.get(self._place.container)
+        if image is None:
+            return Unseen(f"the pod has no container {self._place.container}")
+        host, port = self._place.host, self._client_port()
+        return ping_from_new_pod(self._cluster, self._spec, image, host, port=port)
+
+    def _client_port(self) -> int:
+        spec = self._spec
+        if not metadata.has_proxy(spec):
+            return objects.client_port(spec)
+        return objects.served_port(spec, self._live(Ref(SERVICE, spec.name, spec.namespace)))
+
+
+def _unseen(error: ClusterError) -> Unseen:
+    """Return why one object could not be read.
+
+    Raises:
+        ClusterError: `error` itself, if the API server is unreachable or rejects the login.
+    """
+    if error.code in {"cluster.unreachable", "cluster.lost", "cluster.denied"}:
+        raise error
+    return errors.because(error)
+
+
+def restart_seconds(spec: Spec) -> float:
+    """Return how long it may take to replace a pod: to stop the old one and start the new one."""
+    return liveness.STOP_SECONDS + liveness.start_budget(specs.maxmemory(spec))
+
+
+def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unseen:
+    """Return Longhorn's Setting for pods on a lost node, from whichever namespace has it.
+
+    Raises:
+        ClusterError: The user may not read it, or the cluster does not answer.
+    """
+    if not cluster.serves(longhorn.SETTING):
+        return NotVisible("the cluster has no Longhorn")
+    # One object takes fewer rights than a list of all namespaces.
+    if setting := cluster.get(Ref(longhorn.SETTING, longhorn.POLICY, longhorn.NAMESPACE)):
+        return setting
+    elsewhere = cluster.list(longhorn.SETTING, fields={"metadata.name": longhorn.POLICY})
+    return elsewhere[0] if elsewhere else Unseen(f"Longhorn has no setting {longhorn.POLICY}")

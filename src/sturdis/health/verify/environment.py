@@ -1,0 +1,87 @@
+"""Finds which environment of a spec Argo CD or Flux deployed: docs/spec.md#environments."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis.access.kubernetes import owners
+from sturdis.access.kubernetes.api import Cluster, connect
+from sturdis.errors import ClusterError, SpecError
+from sturdis.model import manifests
+from sturdis.model.manifests import STATEFUL_SET, Manifest, Ref, ref_of
+from sturdis.model.render import objects
+from sturdis.model.spec import Spec
+from sturdis.model.spec.file import SpecFile
+from sturdis.model.spec.load import load_spec, load_spec_file
+from sturdis.model.target import ClusterRequest
+
+
+@contextmanager
+def connect_as_deployed(
+    request: ClusterRequest, spec: Spec | None
+) -> Iterator[tuple[Cluster, Spec]]:
+    """Connect to the cluster. If no environment was chosen, use the one deployed from Git.
+
+    Raises:
+        SturdisError: As for `connect` and `load_spec`.
+    """
+    base = spec or load_spec()
+    with connect(request, base) as (cluster, resolved_spec):
+        live = None if request.commands.environment else _kept_in_git(cluster, resolved_spec)
+        file = live and _file_of(base, request.commands.spec_file)
+        environment = closest(file, live) if file and live else None
+        if not file or environment is None:
+            yield cluster, resolved_spec
+            return
+    chosen = replace(request, commands=replace(request.commands, environment=environment))
+    with connect(chosen, file.deployment(environment).spec) as connected:
+        yield connected
+
+
+def closest(file: SpecFile, live: Manifest) -> str | None:
+    """Return the environment whose StatefulSet is closest to the live one; None for the base.
+
+    On a tie `gitops.environment` wins, since the rendered Application deploys it, then the base.
+    """
+    ref = ref_of(live)
+    preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
+    differences: dict[str | None, int] = {}
+    for name in (*preferred, None, *file.environments):
+        spec = structs.replace(file.deployment(name).spec, namespace=ref.namespace)
+        try:
+            (wanted,) = (
+                manifest for manifest in objects.place(spec).wanted if ref_of(manifest) == ref
+            )
+        except SpecError:  # what cannot be rendered was not deployed
+            continue
+        differences[name] = len([*manifests.drift(wanted, live)])
+    return min(differences, key=differences.__getitem__, default=None)
+
+
+def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
+    """Return the live StatefulSet if Argo CD or Flux manages it, else None.
+
+    A Helm release gives None too, because it records its own environment.
+    """
+    try:
+        live = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
+    except ClusterError as error:
+        if error.code != "cluster.forbidden":
+            raise
+        return None
+    return live if live and owners.git_keeper(live, ()) and not owners.helm_release(live) else None
+
+
+def _file_of(base: Spec, spec_path: str | None) -> SpecFile | None:
+    """Return the spec file that `base` was loaded from; None if it came from code or a pipe."""
+    path = None if spec_path is None else Path(spec_path)
+    if path is not None and not path.is_file():
+        return None
+    try:
+        file = load_spec_file(path)
+    except SpecError:  # so `base` did not come from this file
+        return None
+    return file if file.base.spec == base else None

@@ -1,0 +1,100 @@
+"""Merges the reports on a Redis Cluster's masters. A check passes only if it does on all."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from msgspec import structs
+
+from sturdis.health.verify.report import ServerReport
+from sturdis.model.address import Address
+from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.commands import Commands
+from sturdis.model.facts import ServerFacts
+from sturdis.model.report import Finding, Verdict
+
+SHOWN = 5
+"""Maximum number of masters whose evidence a finding shows; the rest are only named."""
+
+WORST_FIRST = (Verdict.FAIL, Verdict.UNKNOWN, Verdict.WARN, Verdict.NOT_APPLICABLE, Verdict.PASS)
+"""Verdicts from worst to best. The cluster gets the worst verdict of any master."""
+
+SEE_UNREACHED = "see slots.reached"
+"""The advice for a check that passed on all reachable masters while some were unreachable."""
+
+OF_THE_CLUSTER = frozenset({"slots.served", "slots.reached"})
+"""The cluster-wide checks, whose result is not listed per node."""
+
+
+def commands_for(commands: Commands, master: Address) -> Commands:
+    """Return the builder of suggested commands for one master."""
+    return replace(commands, address=str(master))
+
+
+def node_name(address: str) -> str:
+    """Return HOST:PORT of an address that may have a scheme and a user."""
+    return address.rpartition("://")[2].rpartition("@")[2]
+
+
+def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> list[ServerFacts]:
+    """Add cluster-wide facts to each master's: unreachable nodes, and whether it may be a cache."""
+    may_be_cache = not unreached and all(
+        facts.coverage.is_complete and not facts.queues for facts in nodes
+    )
+    return [
+        structs.replace(facts, unreached=unreached, may_be_cache=may_be_cache) for facts in nodes
+    ]
+
+
+def sum_coverage(nodes: Mapping[str, Coverage], unreached: Mapping[str, str]) -> Coverage:
+    """Return the coverage of a cluster from that of each master, by its address."""
+    searched = [
+        structs.replace(
+            part, failures=tuple(f"{node_name(address)}: {why}" for why in part.failures)
+        )
+        for address, part in nodes.items()
+    ]
+    failures = [f"{node_name(name)}: {why}" for name, why in unreached.items()]
+    # An entry without an address stands for unassigned slots, or for masters that could not be
+    # listed.
+    return of_nodes(searched, failures, unlisted=sum("://" not in name for name in unreached))
+
+
+def merge_reports(
+    target: str, nodes: Sequence[ServerReport], unreached: Mapping[str, str]
+) -> ServerReport:
+    """Return one finding for each check, with the worst verdict of any master."""
+    by_check: dict[str, dict[str, Finding]] = {}
+    for report in nodes:
+        for finding in report.findings:
+            by_check.setdefault(finding.check, {})[node_name(report.target)] = finding
+    findings = [_merge(by_node, is_partial=bool(unreached)) for by_node in by_check.values()]
+    coverage = sum_coverage({report.target: report.coverage for report in nodes}, unreached)
+    return ServerReport(target, tuple(findings), coverage, nodes=tuple(nodes))
+
+
+def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
+    ranked = sorted(by_node.items(), key=lambda item: WORST_FIRST.index(item[1].verdict))
+    worst = ranked[0][1]
+    if worst.check in OF_THE_CLUSTER:
+        return worst
+    if worst.verdict is Verdict.PASS and is_partial:
+        evidence = f"it holds on {', '.join(by_node)}; the rest of the cluster was not reached"
+        return structs.replace(worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED)
+    is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
+    shown = [
+        (node, finding)
+        for node, finding in ranked
+        if finding.verdict is worst.verdict
+        or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
+    ]
+    steps = dict.fromkeys(finding.do for _node, finding in shown[:SHOWN] if finding.do)
+    if is_ok and len(shown) == len(ranked) and len({result.seen for _node, result in shown}) == 1:
+        return structs.replace(worst, do="\n".join(steps))
+    lines = [f"{node}: {finding.seen}" for node, finding in shown[:SHOWN]]
+    if more := [node for node, _finding in shown[SHOWN:]]:
+        lines.append(f"and {', '.join(more)}")
+    # Keep per-queue parts only if every master has some. Otherwise ignoring those queues would hide
+    # a master on which the check is unknown.
+    is_of_queues = all(finding.parts for _node, finding in shown)
+    parts = tuple(part for _node, finding in shown for part in finding.parts if is_of_queues)
+    return structs.replace(worst, seen="\n".join(lines), do="\n".join(steps), parts=parts)

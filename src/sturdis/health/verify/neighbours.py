@@ -1,0 +1,96 @@
+"""Finds other servers on this machine that share a server's files, and may overwrite them."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from sturdis.access.local import survey
+from sturdis.access.local.ports import LOOPBACK
+from sturdis.access.local.server_conf import reads
+from sturdis.access.redis import client
+from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.errors import SturdisError
+from sturdis.health.verify.checks.server import FILE_NAMES
+from sturdis.model import replies
+from sturdis.model.address import Address, parse
+from sturdis.model.facts import Neighbour, NotVisible
+from sturdis.model.replies import text
+
+
+def find_neighbours(
+    server: int, config: Mapping[str, str], file: str, login: Address
+) -> tuple[Neighbour, ...] | NotVisible:
+    """Look for other servers that use the same files.
+
+    Args:
+        server: The server's PID.
+        config: Its settings.
+        file: Its configuration file; if empty, only servers in its data folder are looked for.
+        login: Its address and password. The password is also tried on servers of the same OS user.
+    """
+    try:
+        in_folder, hidden = survey.servers_on(Path(config["dir"]))
+    except OSError as error:
+        return NotVisible(f"{config['dir']}: {error.strerror}")
+    if unseen := [str(pid) for pid in hidden if pid != server]:
+        return NotVisible(f"this user may not see the folder of process {', '.join(unseen)}")
+    our_files = _files(config)
+    local_login = replace(login, path="", tls=None, db=0, password_offered=True)
+
+    def inspect(pid: int) -> Neighbour:
+        is_same_user = survey.owner(pid) == survey.owner(server)
+        return _neighbour(
+            pid, our_files, file, local_login if is_same_user else local_login.without_login()
+        )
+
+    neighbours = [inspect(pid) for pid in in_folder if pid != server]
+    if file:  # a server in another folder counts only if it reads the same configuration file
+        elsewhere = (pid for pid in survey.all_servers() if pid not in {server, *in_folder})
+        neighbours += [other for other in map(inspect, elsewhere) if other.reads_config]
+    return tuple(neighbours)
+
+
+def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neighbour:
+    try:
+        process = survey.describe(pid)
+    except OSError:
+        return Neighbour(pid, "", None)
+    their_settings = None
+    if process.address and not process.is_contained:
+        their_settings = _settings(replace(login, host=LOOPBACK, port=parse(process.address).port))
+    if their_settings is None:
+        return Neighbour(pid, process.address, None)
+    snapshot = str(Path(their_settings.get("dir", "/"), their_settings.get("dbfilename", "")))
+    written = {snapshot} if their_settings.get("appendonly") == "no" else _files(their_settings)
+    files = tuple(sorted(our_files & written))
+    return Neighbour(
+        pid,
+        process.address,
+        files,
+        bool(file) and reads(Path(their_settings["config_file"]), Path(file)),
+        shares_only_aof=bool(files) and snapshot not in files,
+    )
+
+
+def _settings(address: Address) -> Mapping[str, str] | None:
+    """Return the settings that name a server's files; None if they cannot be read."""
+    names = ("dir", "appendonly", *FILE_NAMES)
+    try:
+        with Link(client.admitted(address), life_seconds=REPLY_SECONDS) as connection:
+            info = connection.call("INFO", "server")
+            answers = connection.call_all([("CONFIG", "GET", name) for name in names])
+    except SturdisError:
+        return None
+    pairs = [reply for reply in answers if isinstance(reply, tuple)]
+    if len(pairs) < len(names):  # refused
+        return None
+    settings = {text(pair[0]): text(pair[1]) for pair in pairs if pair}
+    return settings | {"config_file": replies.parse(text(info)).get("config_file", "")}
+
+
+def _files(config: Mapping[str, str]) -> set[str]:
+    """Return the paths of the RDB and the AOF. Before Redis 7.0 there is no `appenddirname`."""
+    folder = Path(config.get("dir", "/"))
+    parts = (config.get("appenddirname"), config.get("appendfilename"))
+    names = (config.get("dbfilename"), "/".join(part for part in parts if part))
+    return {str(folder / name) for name in names if name}

@@ -1,0 +1,93 @@
+"""The register of `verify` runs, by which the next run removes the keys of interrupted ones.
+
+docs/decisions/checks.md#own-keys.
+"""
+
+import re
+from collections.abc import Collection, Iterable
+from itertools import count
+from uuid import uuid4
+
+from msgspec import Struct
+
+from sturdis.model.slots import SlotMap
+
+PREFIX = "sturdis:verify"
+"""A run writes only below this prefix and its UUID, and removes nothing else."""
+
+REGISTER = f"{PREFIX}:runs"
+"""The key of a hash that maps each writing run's UUID to its client ID and start time."""
+
+RUN_SECONDS = 300
+"""Upper bound on a run's duration in seconds. All of its timeouts are shorter."""
+
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class VerifyRun(Struct, frozen=True):
+    """A run that has begun to write."""
+
+    uuid: str
+    client: int
+    """The CLIENT ID of the run's connection."""
+    began: int
+    """The start in Unix seconds, by the server's clock."""
+
+    @property
+    def mark(self) -> str:
+        """The prefix of all keys of this run. Its hash tag keeps them in one slot."""
+        return mark(self.uuid)
+
+    @property
+    def entry(self) -> str:
+        """This run's value in the `REGISTER` hash."""
+        return f"{self.client} {self.began}"
+
+
+def mark(uuid: str) -> str:
+    """Return the prefix of all keys of a run."""
+    return f"{PREFIX}:{{{uuid}}}"
+
+
+def new_uuid(slots: SlotMap | None) -> str:
+    """Return a UUID for a new run. In a cluster, its keys hash to a slot of the connected node."""
+    uuid = str(uuid4())
+    while slots is not None and slots.own and not slots.is_here(mark(uuid)):
+        uuid = str(uuid4())
+    return uuid
+
+
+def register(slots: SlotMap | None) -> str:
+    """Return the register's key. In a cluster, it is numbered so that it hashes to this node."""
+    if slots is None or not slots.own or slots.is_here(REGISTER):
+        return REGISTER
+    names = (f"{REGISTER}:{number}" for number in count())
+    return next(name for name in names if slots.is_here(name))
+
+
+def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
+    """Parse the register's entries, skipping malformed ones."""
+    runs = []
+    for uuid, entry in entries:
+        numbers = re.fullmatch(r"(\d{1,19}) (\d{1,19})", entry, re.ASCII)
+        if numbers and _UUID.fullmatch(uuid):
+            runs.append(VerifyRun(uuid, int(numbers[1]), int(numbers[2])))
+    return tuple(runs)
+
+
+def finished_runs(
+    runs: Iterable[VerifyRun], *, now: int, connected: Collection[int] | None
+) -> tuple[VerifyRun, ...]:
+    """Return the runs that have ended: their connection is closed, or they began too long ago.
+
+    Args:
+        runs: The registered ones.
+        now: Seconds since 1970, by the server's clock.
+        connected: The ids of open connections; None: not known.
+    """
+    return tuple(
+        run
+        for run in runs
+        if abs(now - run.began) > RUN_SECONDS  # abs: the clock may have been set back
+        or (connected is not None and run.client not in connected)
+    )

@@ -1,0 +1,49 @@
+"""Reads a server's settings, as far as CONFIG GET shows them."""
+
+from collections.abc import Mapping
+
+from sturdis.access.bullmq.known_queues import KnownOnNode
+from sturdis.access.redis.client import Link
+from sturdis.health.verify.checks import settings_to_read
+from sturdis.model.facts import NotVisible, Unseen
+from sturdis.model.replies import ErrorReply, text, texts
+
+TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
+"""Prefixes of errors that come from the server's state, not from a policy of its provider."""
+
+
+def read_config(
+    connection: Link, cache: KnownOnNode | None = None
+) -> Mapping[str, str] | NotVisible | Unseen:
+    """Return the settings that the checks need; `NotVisible` if the server shows none.
+
+    Each is requested separately: managed servers answer for some, and decline others with an error
+    or an empty reply.
+    """
+    if cache and (config := _read_again(connection, cache)):
+        return config
+    names = settings_to_read()
+    replies = connection.call_all([("CONFIG", "GET", name) for name in names])
+    errors = [reply.text for reply in replies if isinstance(reply, ErrorReply)]
+    if temporary := [error for error in errors if error.startswith(TEMPORARY)]:
+        return Unseen(f"CONFIG GET is refused: {temporary[0]}")
+    config = {
+        name: text(reply[1])
+        for name, reply in zip(names, replies, strict=True)
+        if isinstance(reply, tuple) and len(reply) > 1
+    }
+    if cache:
+        cache.settings = tuple(config)
+    if config:
+        return config
+    return NotVisible(f"CONFIG GET is refused: {errors[0]}" if errors else "CONFIG GET is empty")
+
+
+def _read_again(connection: Link, cache: KnownOnNode) -> Mapping[str, str]:
+    """Re-read the previously visible settings in one CONFIG GET; empty if that does not work."""
+    if not (cache.settings and cache.takes_many_settings):
+        return {}
+    words = texts(connection.call("CONFIG", "GET", *cache.settings))
+    config = dict(zip(words[::2], words[1::2], strict=False))
+    cache.takes_many_settings = config.keys() == set(cache.settings)  # from Redis 7 on
+    return config if cache.takes_many_settings else {}

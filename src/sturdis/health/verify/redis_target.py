@@ -1,0 +1,523 @@
+"""A Redis at an address, as a target of `verify`."""
+
+import functools
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from uuid import uuid4
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.known_queues import KnownOnNode, KnownQueues
+from sturdis.access.local import machine
+from sturdis.access.redis import client as redis_client
+from sturdis.access.redis import dragonfly, sentinels
+from sturdis.access.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
+from sturdis.errors import AccessError, SturdisError, TargetError
+from sturdis.health.verify import key_sample, own_keys, server_state
+from sturdis.health.verify.checks.bullmq import UNDECLARED
+from sturdis.health.verify.checks.server_errors import PAUSED
+from sturdis.health.verify.key_sample import SEARCH_SECONDS, read_keys
+from sturdis.health.verify.neighbours import find_neighbours
+from sturdis.health.verify.own_keys import VerifyRun
+from sturdis.health.verify.read_config import read_config
+from sturdis.health.verify.restart import RestartPlan, restart_server, shut_down
+from sturdis.health.verify.setting_changes import read_changes
+from sturdis.model import providers, servers
+from sturdis.model.address import LOOPBACK, Address, Sentinels
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.facts import (
+    NOT_TRIED,
+    Features,
+    JobRun,
+    Machine,
+    NoScrape,
+    NotVisible,
+    Pinged,
+    Refused,
+    Restarted,
+    RoundTrip,
+    Scrape,
+    ServerFacts,
+    SettingChanges,
+    Unseen,
+)
+from sturdis.model.liveness import START_SECONDS
+from sturdis.model.replies import Command, ErrorReply, Reply, text
+from sturdis.model.slots import SlotMap
+from sturdis.model.slots import parse as parse_slots
+
+EXAMPLES, NEVER = key_sample.EXAMPLES, key_sample.NEVER
+SAMPLE = MEASURED = key_sample.SAMPLE
+"""Aliases of names in `key_sample`, kept for compatibility."""
+
+KEY_SECONDS = 60
+"""Expiry of every key that a test writes, in case it is interrupted."""
+
+WAKE_UP_SECONDS = "1.5"
+"""Timeout of the BZPOPMIN test. It is fractional, as BullMQ's timeouts are."""
+
+UNTAGGED = f"{own_keys.PREFIX}:untagged"
+"""A key without a hash tag, for testing cross-slot access from scripts. It is never written."""
+
+NO_SUCH_SCRIPT = "f" * 40
+
+REFUSING = (
+    "OOM", "READONLY", "MISCONF", "LOADING", "NOREPLICAS", "BUSY", "MOVED", "CLUSTERDOWN",
+    "MASTERDOWN",
+)  # fmt: skip
+"""Error prefixes that mean that writes are refused for now, not that a feature is missing."""
+
+
+def keys_left_by(mark: str) -> tuple[str, ...]:
+    """Return every key that the write tests may leave under the prefix `mark`."""
+    return (f"{mark}:roundtrip", *(f"{mark}:features:{part}" for part in _KEY_SUFFIXES))
+
+
+def write_read_delete(connection: Link, key: str) -> RoundTrip | Refused | Unseen:
+    """Write a key, read it back, and delete it."""
+    written = str(uuid4())
+    replies = connection.call_all(
+        [("SET", key, written, "EX", KEY_SECONDS), ("GET", key), ("DEL", key)]
+    )
+    for reply in replies:
+        if isinstance(reply, ErrorReply):
+            return (Unseen if reply.withheld else Refused)(reply.text)
+    _set, read, deleted = replies
+    return RoundTrip(
+        key,
+        written,
+        None if read is None else text(read),
+        deleted if isinstance(deleted, int) else 0,
+    )
+
+
+class _FeatureTest(Struct, frozen=True):
+    """One feature: the commands that test it, and whether the last reply shows that it works."""
+
+    feature: str
+    commands: Sequence[Command]
+    works: Callable[[Reply], bool]
+
+
+def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
+    """Test each server feature that BullMQ needs, then delete the test keys.
+
+    All keys share the hash tag in the prefix `mark`, as the keys of a queue may. CLIENT and HELLO
+    are not tested: BullMQ works without CLIENT, and ioredis without HELLO.
+
+    `other` is a second connection, for blocking commands.
+    """
+    tests = (*_scripts(mark), *_collections(mark))
+    replies = iter(connection.call_all([command for test in tests for command in test.commands]))
+    answers = [(test, [next(replies) for _command in test.commands]) for test in tests]
+    wake_up = _wake_up(connection, other, f"{mark}:marker")
+    _remove(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
+    for reply in (*(reply for _test, answer in answers for reply in answer), wake_up):
+        if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
+            return Unseen(f"not tried: {reply.text}")
+    missing = {
+        test.feature: text(answer[-1]) for test, answer in answers if not test.works(answer[-1])
+    }
+    if not isinstance(wake_up, tuple):
+        missing[_WAKE_UP] = "no wake-up" if wake_up is None else text(wake_up)
+    return Features(
+        missing,
+        len(tests) + 1,
+        needs_tags=UNDECLARED not in missing and _needs_tags(connection, mark),
+    )
+
+
+def _needs_tags(connection: Link, mark: str) -> bool:
+    """Return whether a script may only use keys with the hash tag of those that it declares."""
+    script = "return redis.call('EXISTS', ARGV[1])"
+    reply = connection.call("EVAL", script, 1, mark, UNTAGGED)
+    return isinstance(reply, ErrorReply) and not _is_inconclusive(reply)
+
+
+def _remove(connection: Link, keys: Sequence[str]) -> None:
+    if isinstance(connection.call("UNLINK", *keys), ErrorReply):  # refused to this user, or unknown
+        connection.call("DEL", *keys)
+
+
+_KEY_SUFFIXES = ("string", "list", "moved", "stream", "marker")
+"""The suffixes of the keys that the feature tests write."""
+
+_WAKE_UP = "BZPOPMIN with a fraction of a second, woken by a script"
+
+
+def _is_inconclusive(reply: ErrorReply) -> bool:
+    """Return whether an error is due to the user's rights or the server's state."""
+    return (
+        reply.forbidden or reply.text.startswith(REFUSING) or providers.STORAGE_QUOTA in reply.text
+    )
+
+
+def _scripts(mark: str) -> tuple[_FeatureTest, ...]:
+    pack = "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({1, 2})))"
+    undeclared = "redis.call('SET', ARGV[1], 'x', 'PX', ARGV[2]) return redis.call('GET', ARGV[1])"
+    key, milliseconds = f"{mark}:string", 1000 * KEY_SECONDS
+    return (
+        _FeatureTest(
+            "EVALSHA, NOSCRIPT",
+            [("EVALSHA", NO_SUCH_SCRIPT, 1, key)],
+            lambda reply: isinstance(reply, ErrorReply) and reply.text.startswith("NOSCRIPT"),
+        ),
+        _FeatureTest(
+            "SCRIPT EXISTS", [("SCRIPT", "EXISTS", NO_SUCH_SCRIPT)], lambda reply: reply == (0,)
+        ),
+        _FeatureTest(
+            "cmsgpack and cjson", [("EVAL", pack, 1, key)], lambda reply: reply == b"[1,2]"
+        ),
+        _FeatureTest(
+            UNDECLARED,
+            [("EVAL", undeclared, 1, f"{mark}:marker", key, milliseconds)],
+            lambda reply: reply == b"x",
+        ),
+        _FeatureTest(
+            "expiry in milliseconds",
+            [("PTTL", key)],
+            lambda reply: isinstance(reply, int) and 0 < reply <= milliseconds,
+        ),
+        _FeatureTest(
+            "MULTI", [("MULTI",), ("GET", key), ("EXEC",)], lambda reply: reply == (b"x",)
+        ),
+    )
+
+
+def _collections(mark: str) -> tuple[_FeatureTest, ...]:
+    key, moved, stream = (f"{mark}:{part}" for part in ("list", "moved", "stream"))
+    expire = ("EXPIRE", key, KEY_SECONDS)
+    return (
+        _FeatureTest(
+            "LPOS", [("RPUSH", key, "a", "b"), expire, ("LPOS", key, "b")], lambda reply: reply == 1
+        ),
+        _FeatureTest("LSET", [("LSET", key, 1, "c")], lambda reply: reply == b"OK"),
+        _FeatureTest("RPOPLPUSH", [("RPOPLPUSH", key, moved)], lambda reply: reply == b"c"),
+        _FeatureTest(
+            "XADD MAXLEN ~",
+            [("EXPIRE", moved, KEY_SECONDS), ("XADD", stream, "MAXLEN", "~", 10, "*", "a", "b")],
+            lambda reply: isinstance(reply, bytes),
+        ),
+        _FeatureTest(
+            "XREAD BLOCK",
+            [("EXPIRE", stream, KEY_SECONDS), ("XREAD", "BLOCK", 100, "STREAMS", stream, 0)],
+            lambda reply: isinstance(reply, tuple),
+        ),
+        _FeatureTest("XTRIM", [("XTRIM", stream, "MAXLEN", 0)], lambda reply: reply == 1),
+    )
+
+
+def _wake_up(connection: Link, other: Link, key: str) -> Reply:
+    """Return the reply to a read that blocks on a sorted set until a script writes to it."""
+    # The reply to PING shows that the server has read the whole packet, and so blocks.
+    other.send(("PING",), ("BZPOPMIN", key, WAKE_UP_SECONDS))
+    other.receive()
+    write = "redis.call('ZADD', KEYS[1], 0, '0') return redis.call('EXPIRE', KEYS[1], ARGV[1])"
+    written = connection.call("EVAL", write, 1, key, KEY_SECONDS)
+    read = other.receive()
+    return written if isinstance(written, ErrorReply) else read
+
+
+SWEPT = 100
+"""The HSCAN COUNT when cleaning up interrupted runs. Later runs handle the rest."""
+
+
+@contextmanager
+def registered_run(connection: Link, slots: SlotMap | None = None) -> Iterator[str]:
+    """Register a run, and yield the key prefix under which it may write until the block ends.
+
+    The keys of interrupted runs are deleted first, and this run's at the end. `connection` must
+    stay open, since it shows other runs that this one is alive. If the server refuses the
+    registration, the run continues unregistered, and its checks report the refusal. In a Redis
+    Cluster, `slots` is used to keep all keys on the connected node.
+    """
+    uuid, register = own_keys.new_uuid(slots), own_keys.register(slots)
+    run = _new_run(connection, uuid)
+    if run is None:
+        yield own_keys.mark(uuid)
+        return
+    _sweep(connection, run, register)
+    connection.call("HSET", register, run.uuid, run.entry)
+    try:
+        yield run.mark
+    finally:
+        with suppress(SturdisError):
+            _remove_left(connection, run, register)
+
+
+def _new_run(connection: Link, uuid: str) -> VerifyRun | None:
+    client, time = connection.call("CLIENT", "ID"), connection.call("TIME")
+    if isinstance(client, int) and isinstance(time, Sequence) and isinstance(time[0], bytes):
+        return VerifyRun(uuid, client, int(time[0]))
+    return None
+
+
+def _sweep(connection: Link, this_run: VerifyRun, register: str) -> None:
+    reply = connection.call("HSCAN", register, 0, "COUNT", SWEPT)
+    if not isinstance(reply, tuple) or not reply[1]:
+        return
+    words = [word.decode(errors="replace") for word in reply[1] if isinstance(word, bytes)]
+    runs = own_keys.read_runs(zip(words[::2], words[1::2], strict=True))
+    connected = _connected(connection, runs)
+    for run in own_keys.finished_runs(runs, now=this_run.began, connected=connected):
+        _remove_left(connection, run, register)
+
+
+def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | None:
+    """Return the client IDs of the runs that are still connected; None if CLIENT LIST fails."""
+    listed = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
+    if not isinstance(listed, bytes):
+        return None
+    return frozenset(int(number) for number in re.findall(rb"(?m)^id=(\d+) ", listed))
+
+
+def _remove_left(connection: Link, run: VerifyRun, register: str) -> None:
+    """Remove the keys of a run by their names, then the run from the register."""
+    for command in ("UNLINK", "DEL"):  # an ACL may allow only the older one
+        if not isinstance(connection.call(command, *_left_by(run)), ErrorReply):
+            connection.call("HDEL", register, run.uuid)
+            return
+
+
+def _left_by(run: VerifyRun) -> tuple[str, ...]:
+    # BullMQ takes long to import; only a write needs it.
+    from sturdis.access.bullmq import bullmq_job
+
+    return (*keys_left_by(run.mark), *bullmq_job.left_by(run.mark))
+
+
+_WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Refused | Unseen]
+
+
+class RedisTarget:
+    """A Redis at an address. In a Redis Cluster, it is only that one node.
+
+    Args:
+        address: Its address.
+        commands: Builds the suggested commands for this server.
+        metrics_url: Its metrics endpoint; None: not known.
+        guarded: Whether the guard checks the append-only file before each start.
+        read_only: Whether to write nothing.
+        has_spec: Whether a spec describes it.
+        start_seconds: Longest wait for it to serve after a restart.
+        watched_by: Its sentinels; None: not known.
+        search_seconds: Longest search for queues.
+        known: What earlier rounds of `watch` found; None reads everything anew.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        commands: Commands = PLAIN,
+        *,
+        metrics_url: str | None = None,
+        guarded: bool = False,
+        read_only: bool = False,
+        has_spec: bool = True,
+        start_seconds: float = START_SECONDS,
+        watched_by: Sentinels | None = None,
+        search_seconds: float = SEARCH_SECONDS,
+        known: KnownQueues | None = None,
+    ) -> None:
+        self._search_seconds = search_seconds
+        self._known = known
+        self._address = address
+        self._watched_by = watched_by
+        self._commands = commands
+        self._metrics_url = metrics_url
+        self._guarded = guarded
+        self._read_only = read_only
+        self._has_spec = has_spec
+        self._start_seconds = start_seconds
+
+    def observe(self) -> ServerFacts:
+        """Collect the facts about the server.
+
+        Raises:
+            TargetError: No Redis answers at the address.
+            AccessError: The server refuses the credentials.
+        """
+        address = redis_client.admitted(self._address)
+        with Link(address, life_seconds=LINK_SECONDS) as connection:
+            ping, changes = _ping(connection), read_changes(connection)
+            cache = self._known.on(connection) if self._known else None
+            config, info = read_config(connection, cache), dragonfly.whole_info(connection)
+            if sentinels.is_sentinel(info):
+                raise redis_client.sentinel(self._address, self._commands)
+            # Right after INFO, because the process is identified by its uptime.
+            host = _machine(connection, info, config, changes, cache)
+            # Before any key of this run exists.
+            keys = read_keys(connection, self._search_seconds, self._known)
+            fields = {} if isinstance(info, Unseen) else info
+            slots = _slots(connection, fields)
+            paused = server_state.are_writes_paused(connection)
+            round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
+            return ServerFacts(
+                address=str(self._address),
+                commands=self._commands,
+                ping=ping,
+                config=config,
+                info=_with_maxclients(connection, info, config),
+                guarded=self._guarded,
+                machine=host,
+                password_required=password_required(address),
+                round_trip=round_trip,
+                scrape=self._scrape(),
+                features=features,
+                job=job,
+                sample=keys.sample,
+                queues=keys.queues,
+                coverage=keys.coverage,
+                changes=changes,
+                has_spec=self._has_spec,
+                slots=slots,
+                sentinels=sentinels.observe(self._watched_by, address),
+                writes_paused=paused,
+                is_watched=server_state.is_watched(connection) if _replicates(fields) else None,
+                needs_tags=servers.is_dragonfly(fields) and dragonfly.needs_tags(connection),
+                provider=providers.of(address, fields),
+            )
+
+    def plan_restart(self) -> RestartPlan | NotVisible:
+        """Return what a restart would do, or that nothing would start the server again."""
+        if not self._guarded:
+            return NotVisible("not available here: no sturdis up of yours would start it again")
+        how = "stop the server with SHUTDOWN; the running sturdis up starts it again"
+        agreed = self._commands.sturdis("verify", "--restart", "--yes")
+        return RestartPlan(str(self._address), how, self._start_seconds, agreed)
+
+    def restart(self) -> Restarted | Refused | Unseen:
+        """Restart the server, and return whether a marker survived.
+
+        Raises:
+            TargetError: The server does not answer before the restart.
+            AccessError: The server refuses the credentials.
+        """
+        end = functools.partial(shut_down, self._address)
+        return restart_server(self._address, end, self._start_seconds)
+
+    def _test_writes(
+        self,
+        connection: Link,
+        ping: Pinged | Unseen,
+        slots: SlotMap | Unseen | None,
+        *,
+        paused: bool,
+    ) -> _WriteTests:
+        if self._read_only:
+            return NOT_TRIED, NOT_TRIED, NOT_TRIED
+        if paused:
+            return PAUSED, PAUSED, PAUSED
+        address = connection.address
+        slot_map = None if isinstance(slots, Unseen) else slots
+        with registered_run(connection, slot_map) as mark:
+            return (
+                write_read_delete(connection, f"{mark}:roundtrip"),
+                _features(address, connection, mark),
+                _job(address, ping, mark),
+            )
+
+    def _scrape(self) -> Scrape | NoScrape | NotVisible:
+        if self._metrics_url is None:
+            return NotVisible("no metrics endpoint is known for this server")
+        from sturdis.access.metrics import http
+
+        return http.fetch(self._metrics_url)
+
+
+def _features(address: Address, connection: Link, mark: str) -> Features | Unseen:
+    try:
+        with Link(address, life_seconds=LINK_SECONDS) as other:
+            return try_features(connection, other, f"{mark}:features")
+    except TargetError as error:
+        return Unseen(error.why)
+
+
+def _job(address: Address, ping: Pinged | Unseen, mark: str) -> JobRun | Refused | Unseen:
+    if isinstance(ping, Pinged) and ping.text != "PONG":
+        return Unseen(f"not tried: PING was answered with {ping.text}")
+    from sturdis.access.bullmq import bullmq_job
+
+    return bullmq_job.run(address, mark)
+
+
+def password_required(address: Address) -> bool | Unseen:
+    """Return whether the server refuses clients without a password."""
+    try:
+        with Link(address.without_login(), life_seconds=REPLY_SECONDS) as connection:
+            reply = connection.call("PING")
+            return Unseen(text(reply)) if _withheld(reply) else False
+    except AccessError:
+        return True
+    except TargetError as error:
+        return Unseen(error.why)
+
+
+def _ping(connection: Link) -> Pinged | Unseen:
+    started = time.perf_counter()
+    reply = connection.call("PING")
+    milliseconds = (time.perf_counter() - started) * 1000
+    return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
+
+
+def _with_maxclients(
+    connection: Link,
+    info: Mapping[str, str] | Unseen,
+    config: Mapping[str, str] | NotVisible | Unseen,
+) -> Mapping[str, str] | Unseen:
+    """Return INFO with `maxclients` added from CONFIG GET if it is missing, as on Redis 6.0."""
+    if isinstance(info, Unseen) or "maxclients" in info or servers.is_dragonfly(info):
+        return info
+    if not isinstance(config, Mapping):  # CONFIG GET would be refused again
+        return info
+    match connection.call("CONFIG", "GET", "maxclients"):
+        case (_name, bytes() as limit):
+            return {**info, "maxclients": text(limit)}
+    return info
+
+
+def _replicates(info: Mapping[str, str]) -> bool:
+    """Return whether the server has a master, or needs replicas for writes."""
+    return "master_host" in info or "min_slaves_good_slaves" in info
+
+
+def _slots(connection: Link, info: Mapping[str, str]) -> SlotMap | Unseen | None:
+    """Return the slot map of the server's Redis Cluster; None if it is not a cluster node."""
+    if info.get("cluster_enabled") != "1" or dragonfly.emulates_cluster(connection):
+        return None
+    reply = connection.call("CLUSTER", "NODES")
+    if isinstance(reply, ErrorReply):
+        return Unseen(f"CLUSTER NODES is refused: {reply.text}")
+    return parse_slots(text(reply))
+
+
+def _machine(
+    connection: Link,
+    info: Mapping[str, str] | Unseen,
+    config: Mapping[str, str] | NotVisible | Unseen,
+    changes: SettingChanges,
+    cache: KnownOnNode | None,
+) -> Machine | NotVisible | Unseen:
+    address = connection.address
+    if not (address.path or address.host in LOOPBACK):
+        return machine.NOT_HERE
+    if isinstance(info, Unseen):
+        return info
+    if not isinstance(config, Mapping) or "dir" not in config:
+        return machine.of_server(info, {})
+    host = machine.of_server(info, config)
+    if isinstance(host, NotVisible):
+        return host
+    config_file = info.get("config_file", "") if changes.made else ""
+    server = int(info["process_id"]), config_file
+    by_server = cache.neighbours if cache else {}
+    if server not in by_server:
+        by_server[server] = find_neighbours(server[0], config, config_file, address)
+    return replace(host, neighbours=by_server[server])
+
+
+def _withheld(reply: Reply) -> bool:
+    return isinstance(reply, ErrorReply) and reply.withheld

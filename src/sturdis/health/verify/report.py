@@ -1,0 +1,29 @@
+"""The report of `verify`, with how much of its target it covers."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.ignore import Rules
+from sturdis.model.report import Finding, Report, accept
+
+
+class ServerReport(Report, frozen=True):
+    """All findings on a server, or on all masters of a Redis Cluster."""
+
+    coverage: Coverage = Coverage()
+    """How much the search for queues has seen."""
+    origin: str = ""
+    """Where the name of the target came from, such as `REDIS_URL`."""
+    nodes: Sequence[Report] = ()
+    """For a Redis Cluster, the report on each master that was reached."""
+
+    def accepting(self, rules: Rules) -> "ServerReport":
+        """Return a copy in which the findings that match an ignore rule are marked as accepted."""
+
+        def marked(report: Report) -> tuple[Finding, ...]:
+            return tuple(accept(finding, rules) for finding in report.findings)
+
+        nodes = tuple(replace(node, findings=marked(node)) for node in self.nodes)
+        return replace(self, findings=marked(self), nodes=nodes)

@@ -1,0 +1,151 @@
+"""Restarts a server and checks that its data survives; says when a restart is not safe."""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from uuid import uuid4
+
+from msgspec import Struct
+
+from sturdis.access.redis import client, rewrite
+from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.errors import AccessError, TargetError
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model import replies
+from sturdis.model.address import Address
+from sturdis.model.facts import Refused, Restarted, Unseen
+from sturdis.model.replies import ErrorReply, text
+from sturdis.model.report import Report, Verdict
+
+NEEDED = ("ping", "roundtrip", "persistence.appendonly", "persistence.write")
+"""Checks that must pass first: otherwise a restart may lose data that is only in memory."""
+
+SPARE_SECONDS = 60
+"""Seconds by which the marker key's TTL exceeds the timeout of the restart."""
+
+
+class RestartPlan(Struct, frozen=True):
+    """What a restart does, to be confirmed beforehand."""
+
+    target: str
+    how: str
+    """How the server is stopped, and what starts it again."""
+    seconds: float
+    """Longest wait until it serves again."""
+    agreed: str
+    """The command that restarts it without asking."""
+
+    def __str__(self) -> str:
+        return (
+            f"verify --restart does this to {self.target}:\n"
+            "  1. rewrite the append-only file, in case it is damaged, and write a marker below\n"
+            "     sturdis:verify\n"
+            f"  2. {self.how},\n"
+            "     and clients wait or fail meanwhile\n"
+            f"  3. wait up to {self.seconds:.0f} s until it serves, read the marker, and remove it"
+        )
+
+
+def objection(report: Report) -> str:
+    """Return why the server must not be restarted, or an empty string if it may be."""
+    not_passed = [
+        finding.check
+        for finding in report.findings
+        if finding.check in NEEDED and finding.verdict is not Verdict.PASS
+    ]
+    if not not_passed:
+        return ""
+    return f"not restarted: {', '.join(not_passed)} did not pass, so a restart could lose data"
+
+
+RETRY_SECONDS = 0.02
+"""Time between attempts to reach the new server; the downtime is measured to this precision."""
+
+
+def shut_down(address: Address) -> Refused | Unseen | None:
+    """Send SHUTDOWN, so that the supervisor restarts the server. Return None, or why it failed."""
+    with suppress(TargetError), Link(client.admitted(address)) as connection:
+        reply = connection.call("SHUTDOWN")  # no reply means success
+        withheld = isinstance(reply, ErrorReply) and reply.withheld
+        return (Unseen if withheld else Refused)(f"SHUTDOWN is refused: {text(reply)}")
+    return None
+
+
+def restart_server(
+    address: Address, end: Callable[[], Refused | Unseen | None], seconds: float
+) -> Restarted | Refused | Unseen:
+    """Write a marker, stop the server, and look for the marker in the one that replaces it.
+
+    Args:
+        address: The address of both servers.
+        end: Stops the old server, or returns why it keeps running.
+        seconds: Longest wait for the new server.
+
+    Raises:
+        TargetError: The server does not answer before the restart.
+        AccessError: The server refuses the credentials.
+    """
+    address, marker = client.admitted(address), f"{PREFIX}:{uuid4()}:restart"
+    written = str(uuid4())
+    with Link(address, life_seconds=REPLY_SECONDS) as connection:
+        old_id = _run_id(connection)
+        if not isinstance(old_id, str):
+            return old_id
+    if why := _rewrite(address):
+        return Refused(f"not restarted: {why}")
+    with Link(address, life_seconds=REPLY_SECONDS) as connection:
+        reply = connection.call("SET", marker, written, "EX", round(seconds) + SPARE_SECONDS)
+    if isinstance(reply, ErrorReply):
+        return _not_restarted(reply)
+    ended = time.monotonic()
+    if refused := end():
+        _take_marker(address, marker)
+        return refused
+    while not _is_replaced(address, old_id):
+        if time.monotonic() - ended > seconds:
+            return Refused(f"the server did not come back within {seconds:.0f} s")
+        threading.Event().wait(RETRY_SECONDS)
+    downtime = (time.monotonic() - ended) * 1000
+    return Restarted(marker, written, _take_marker(address, marker), downtime)
+
+
+def _rewrite(address: Address) -> str:
+    """Rewrite the AOF. Return why that failed, or an empty string.
+
+    The existing AOF may be damaged without anyone knowing, and the server would not start from it.
+    """
+    with Link(address) as link:
+
+        def read_info() -> dict[str, str]:
+            return replies.parse(text(link.call("INFO", "persistence")))
+
+        return rewrite.anew(link, read_info) or rewrite.failure(read_info())
+
+
+def _run_id(connection: Link) -> str | Refused | Unseen:
+    """Return the random id that a server chooses at each start."""
+    reply = connection.call("INFO", "server")
+    if isinstance(reply, ErrorReply):
+        return _not_restarted(reply)
+    run_id = replies.parse(text(reply)).get("run_id")
+    return run_id or Unseen("not restarted: INFO has no run_id to recognise the new server by")
+
+
+def _not_restarted(reply: ErrorReply) -> Refused | Unseen:
+    return (Unseen if reply.withheld else Refused)(f"not restarted: {reply.text}")
+
+
+def _is_replaced(address: Address, old_id: str) -> bool:
+    with suppress(TargetError, AccessError), Link(address, life_seconds=REPLY_SECONDS) as new:
+        new_id = _run_id(new)
+        return new.call("PING") == b"PONG" and isinstance(new_id, str) and new_id != old_id
+    return False
+
+
+def _take_marker(address: Address, marker: str) -> str | None:
+    """Delete the marker, and return its value."""
+    with Link(address, life_seconds=REPLY_SECONDS) as connection:
+        value = connection.call("GET", marker)
+        connection.call("DEL", marker)
+    return None if value is None else text(value)

@@ -1,0 +1,217 @@
+"""`sturdis verify`: observe a server once and run every check; restart it on request."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from sturdis.access.reach.command import call
+from sturdis.access.reach.command import reach_as_released as reach
+from sturdis.access.reach.server import Reached, enter, locate
+from sturdis.errors import AccessError, TargetError
+from sturdis.health.verify import checks, masters, restart
+from sturdis.health.verify.checks.managed import used_up
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.health.verify.report import ServerReport
+from sturdis.health.verify.restart import RestartPlan
+from sturdis.model import address as addresses
+from sturdis.model import ignore as ignoring
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.facts import (
+    NOT_TRIED,
+    NotVisible,
+    Refused,
+    Restarted,
+    ServerFacts,
+    Unseen,
+    not_searched,
+)
+from sturdis.model.spec import Spec
+from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
+
+__all__ = ["Target", "call", "reach", "verify"]
+
+
+class Target(Protocol):
+    """A server to verify: at an address, or in a cluster."""
+
+    def observe(self) -> ServerFacts:
+        """Collect the facts about the server. A fact that could not be read is `Unseen`."""
+
+    def plan_restart(self) -> RestartPlan | NotVisible:
+        """Return what a restart would do, or why nothing would start the server again."""
+
+    def restart(self) -> Restarted | Refused | Unseen:
+        """Restart the server, and return whether a marker survived."""
+
+
+def verify(
+    target: TargetRequest | ClusterRequest | str | None = None,
+    *,
+    spec: Spec | None = None,
+    metrics_url: str | None = None,
+    read_only: bool = False,
+    write: bool = False,
+    agree: Callable[[RestartPlan], None] | None = None,
+    announce: Callable[[str], None] = lambda _server: None,
+    ignore: Sequence[str] = (),
+) -> ServerReport:
+    """Check a running server, or every master of a Redis Cluster, against what BullMQ needs.
+
+    Args:
+        target: An address, or a deployment in a cluster; None: the running `up`.
+        spec: The expected configuration. None uses the spec of the running `up`, or `load_spec()`
+            for a Kubernetes deployment. Any other server is then not compared with a spec.
+        metrics_url: The metrics endpoint; None: that of the running `up`, or of the pod.
+        read_only: Write nothing; checks that need to are not applicable.
+        write: Run the tests that write on any server, not only on a running `up` or in a cluster.
+        agree: Restart the server as well, if something starts it again. Called with the plan
+            first; if it raises, nothing is restarted.
+        announce: With `write` or `agree`, called first with the target and where it was configured.
+        ignore: Findings to accept, as `ID[:QUEUE]`, beside those that the spec accepts.
+
+    Raises:
+        UsageError: An address or a rule is invalid, or a TLS file cannot be used.
+        TargetError: There is no target, or several, or it does not answer as Redis.
+        AccessError: The server refuses the credentials.
+        ClusterError: There is no such cluster or pod, or the user may not read it.
+    """
+    url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
+    changes, rules = write or agree is not None, ignoring.parse(ignore)
+    if isinstance(target, ClusterRequest):
+        with _open_pod(target, spec, url, read_only=read_only) as (expected, pod):
+            origin = "the current context" if target.context is None else "--context"
+            if changes:
+                announce(f"{pod} (from {origin})")
+            report = _check(expected, pod, agree, read_only=read_only)
+            return replace(report.accepting(rules.plus(expected.ignore)), origin=origin)
+    located = locate(target, reads_only=not changes, redis_url=True)
+    rules = rules.plus((spec or (located.running.spec if located.running else Spec())).ignore)
+    spec = None if spec and specs.only_ignores(spec) else spec
+    check = partial(_check_server, spec, url, agree, read_only=read_only, write=write)
+    report = _enter_and_check(located, check, announce if changes else None)
+    return replace(report.accepting(rules), origin=located.origin)
+
+
+def _enter_and_check(
+    located: ResolvedTarget,
+    check: Callable[[Reached], ServerReport],
+    announce: Callable[[str], None] | None,
+) -> ServerReport:
+    """Log in and check the server. A used-up quota is a finding, also at the login."""
+    try:
+        server = enter(located)
+        if announce:
+            announce(server.described)
+        return check(server)
+    except TargetError as error:
+        if error.code != "target.quota":
+            raise
+        coverage = not_searched(Unseen("the quota is used up"))
+        return ServerReport(str(located.address), (used_up(error.why),), coverage)
+
+
+def _check_server(
+    spec: Spec | None,
+    metrics_url: str | None,
+    agree: Callable[[RestartPlan], None] | None,
+    server: Reached,
+    *,
+    read_only: bool,
+    write: bool,
+) -> ServerReport:
+    up = server.running
+    expected = spec or (up.spec if up else Spec())
+    open_node = partial(
+        RedisTarget,
+        metrics_url=metrics_url or (up.at.metrics_url if up else None),
+        guarded=up is not None,
+        read_only=read_only or not (write or up),
+        has_spec=spec is not None or up is not None,
+        start_seconds=liveness.start_budget(specs.maxmemory(expected)),
+        watched_by=server.sentinels,
+    )
+    if server.kind == "cluster":
+        return _check_masters(expected, server, open_node, restarts=agree is not None)
+    return _check(expected, open_node(server.address, server.commands), agree, read_only=read_only)
+
+
+@contextmanager
+def _open_pod(
+    target: ClusterRequest, spec: Spec | None, metrics_url: str | None, *, read_only: bool
+) -> Iterator[tuple[Spec, Target]]:
+    """Yield the deployment's spec, and the pod to verify."""
+    from sturdis.health.verify.cluster_target import ClusterTarget
+    from sturdis.health.verify.environment import connect_as_deployed
+
+    with (
+        connect_as_deployed(target, spec) as (cluster, expected),
+        ClusterTarget(
+            cluster, expected, target.password, metrics_url=metrics_url, read_only=read_only
+        ) as server,
+    ):
+        yield expected, server
+
+
+def _check(
+    spec: Spec, server: Target, agree: Callable[[RestartPlan], None] | None, *, read_only: bool
+) -> ServerReport:
+    if agree is None:
+        return checks.check(spec, server.observe())
+    plan = NOT_TRIED if read_only else server.plan_restart()
+    if isinstance(plan, RestartPlan):
+        agree(plan)
+    return _check_restarted(spec, server, plan)
+
+
+def _check_masters(
+    spec: Spec,
+    cluster: Reached,
+    open_node: Callable[[Address, Commands], Target],
+    *,
+    restarts: bool,
+) -> ServerReport:
+    """Check every master of a Redis Cluster.
+
+    Raises:
+        TargetError: No master answers.
+        AccessError: None accepts the login.
+    """
+    nodes: list[ServerFacts] = []
+    failed: dict[str, AccessError | TargetError] = {}
+    for master in cluster.masters or (cluster.address,):
+        try:
+            nodes.append(
+                open_node(master, masters.commands_for(cluster.commands, master)).observe()
+            )
+        except (AccessError, TargetError) as error:
+            failed[str(master)] = error
+    if not nodes:
+        raise next(iter(failed.values()))
+    unreached = {**cluster.unreached, **{address: error.why for address, error in failed.items()}}
+    restarted = NotVisible("the nodes of a Redis Cluster are not restarted") if restarts else None
+    reports = [
+        checks.check(spec, replace(facts, restarted=restarted))
+        for facts in masters.share_facts(nodes, unreached)
+    ]
+    return masters.merge_reports(cluster.name, reports, unreached)
+
+
+def _check_restarted(
+    spec: Spec, server: Target, plan: RestartPlan | NotVisible | Unseen
+) -> ServerReport:
+    """Run all checks, then restart the server if none of them forbids it."""
+    facts = server.observe()
+    restarted: Restarted | Refused | NotVisible | Unseen
+    if not isinstance(plan, RestartPlan):
+        restarted = plan
+    elif reason := restart.objection(checks.check(spec, facts)):
+        restarted = Unseen(reason)
+    else:
+        restarted = server.restart()
+    return checks.check(spec, replace(facts, restarted=restarted))

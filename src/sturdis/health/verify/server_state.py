@@ -1,0 +1,46 @@
+"""Detects two states that INFO does not show, without writing: a pause, and sentinels."""
+
+import threading
+
+from sturdis.access.redis.client import LINK_SECONDS, Link
+from sturdis.errors import TargetError
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model import replies
+
+PAUSE_SECONDS = 1.0
+"""Minimum length of a reported write pause. A shorter one is part of an orderly failover."""
+
+HELLO_CHANNEL = "__sentinel__:hello"
+"""Each sentinel subscribes to it on every server that it watches."""
+
+
+def are_writes_paused(connection: Link) -> bool:
+    """Return whether the server is seen to hold back writes (CLIENT PAUSE WRITE, FAILOVER).
+
+    PFCOUNT is a read that a pause holds back, since it may update a cached count. Here its key does
+    not exist.
+    """
+    try:
+        with Link(connection.address, life_seconds=LINK_SECONDS) as probe:
+            # The first reply shows that the server has read the whole packet.
+            probe.send(("CLIENT", "ID"), ("PFCOUNT", f"{PREFIX}:paused"))
+            client = probe.receive()
+            if not isinstance(client, int) or not _is_blocked(connection, client):
+                return False
+            threading.Event().wait(PAUSE_SECONDS)
+            return _is_blocked(connection, client)
+    except TargetError:  # no room for a second connection
+        return False
+
+
+def _is_blocked(connection: Link, client: int) -> bool:
+    listed = connection.call("CLIENT", "LIST", "ID", client)
+    return "b" in replies.parts(replies.text(listed), between=" ").get("flags", "")
+
+
+def is_watched(connection: Link) -> bool | None:
+    """Return whether a sentinel is connected to the server; None if PUBSUB is refused."""
+    match connection.call("PUBSUB", "NUMSUB", HELLO_CHANNEL):
+        case (_channel, int() as subscribers):
+            return subscribers > 0
+    return None

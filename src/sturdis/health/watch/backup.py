@@ -1,0 +1,171 @@
+"""Reads a backup for `watch`: its restorable ranges, and the commands that undo a loss."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout, lease, losses
+from sturdis.data.archive.advice import Advice, list_losses
+from sturdis.data.archive.interface import Deletions, Loss
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.stream.inventory import ArchivedChain
+from sturdis.data.archive.stream.loss import deletions
+from sturdis.errors import SturdisError
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch import events
+from sturdis.health.watch.events import Event
+from sturdis.model import address
+from sturdis.model.bullmq.expectations import Expectations
+from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.commands import PLAIN
+from sturdis.text.units import counted
+
+SEARCH_SECONDS = 10.0
+"""Time limit of the search for the command that deleted jobs."""
+
+MAX_UNDO_COMMANDS = 3
+"""Maximum number of undo commands that a message lists for one event."""
+
+ACCIDENTS_SECONDS = 7 * 86_400
+"""How far back the page lists mass deletions from the archive."""
+
+START_ARCHIVER = (
+    "first start the archiver again and let it catch up: it is stopped, so the backup may lack "
+    "this loss and the newest jobs"
+)
+
+
+class Accident(Struct, frozen=True):
+    """A deletion or loss of jobs that can be restored from the archive."""
+
+    at: float
+    what: str
+    do: str
+    is_missing: bool = False
+    """Whether the archiver has confirmed that the jobs are missing on the server."""
+
+
+class ArchiveView(Struct, frozen=True):
+    """A summary of an archive at one moment, for the page and the metrics."""
+
+    address: str
+    at: float
+    chains: Sequence[ArchivedChain] = ()
+    """The ranges that can be restored, oldest first. Between them are gaps."""
+    exports: Sequence[int] = ()
+    """The times of the exports in Unix ms, oldest first, if the backup consists of exports."""
+    proof: layout.Proof | None = None
+    accidents: Sequence[Accident] = ()
+    """Recent deletions and losses, newest first."""
+    is_searched: bool = True
+    """False if the search timed out, so that `accidents` may be incomplete."""
+    error: str = ""
+    """Why the archive could not be read completely; empty if it was."""
+
+
+def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
+    """Summarise an archive. A failure to read it is returned in `error`, not raised."""
+    archive = ArchiveView(advice.store, at)
+    try:
+        backup = open_backup(advice.store, key_files)
+        status, ranges = backup.status(advice=advice), backup.ranges()
+        accidents = {loss.point: _lost(loss) for loss in status.losses}
+        archive = replace(archive, chains=ranges.chains, exports=ranges.exports, proof=status.proof)
+        archive = replace(archive, accidents=[*accidents.values()][::-1])
+        deleted = backup.deletions(int(1000 * (at - ACCIDENTS_SECONDS)), SEARCH_SECONDS)
+        for event in deleted.events:
+            do = f"undo it, if that is not done:\n{_undo(event, advice)}"
+            accidents.setdefault(event.position, Accident(event.time_ms / 1000, str(event), do))
+        newest_first = sorted(accidents.values(), key=lambda accident: -accident.at)
+        return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
+    except SturdisError as error:
+        return replace(archive, error=f"{error.what}: {error.why}")
+
+
+def _lost(loss: Loss) -> Accident:
+    return Accident(loss.time_ms / 1000, loss.description, loss.advice, loss.is_certain)
+
+
+def _undo(accident: deletions.Event, advice: Advice) -> str:
+    queue = at_base(accident.base, any_bytes=True)
+    databases = () if accident.db is None else (accident.db,)
+    advice = replace(advice, target=address.covering(advice.target, databases))
+    return _restore(advice, [queue] if queue else [], accident.position, "--only")
+
+
+def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
+    return losses.restore_command(advice.store, queues, (advice.target, *advice.options), to)
+
+
+def expected(advice: Advice, key_files: Sequence[str]) -> Expectations:
+    """Return what the archiver was told about drains; nothing if the store cannot be read."""
+    with suppress(SturdisError):  # doctor reports that
+        return lease.expected(open_backup(advice.store, key_files).store)
+    return Expectations()
+
+
+def with_undo(
+    detected: Sequence[Event],
+    advice: Advice,
+    key_files: Sequence[str],
+    findings: Sequence[Diagnosis],
+) -> list[Diagnosis]:
+    """Return the findings of events, each with the command that restores what it lost.
+
+    Doctor's `findings` of the same round show whether the archiver is stopped.
+    """
+    is_stopped = any("no_archiver" in finding.faults for finding in findings)
+    since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
+    if since is None:
+        return [item.finding for item in detected]
+    deleted = Deletions()
+    # Doctor already reports an unreadable archive. The advice then restores to the time of the
+    # previous round.
+    with suppress(SturdisError):
+        deleted = open_backup(advice.store, key_files).deletions(int(1000 * since), SEARCH_SECONDS)
+    result, last_loss = [], [event for event in detected if event.lost][-1]
+    for event in detected:
+        finding = event.finding
+        if event.lost:
+            undo = [*_undo_lines(event, deleted, advice, finding.since or since)]
+            # after a restart, the replication backlog has nothing to catch up from
+            if is_stopped and finding.id != events.RESTARTED:
+                undo.insert(0, START_ARCHIVER)
+            if event is last_loss and (command := list_losses(advice)):  # once in a message
+                undo.append(f"or choose among all losses that the backup has seen:\n{command}")
+            finding = replace(finding, do="\n".join((*undo, event.prevention)))
+        result.append(finding)
+    return result
+
+
+def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) -> Iterator[str]:
+    """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
+    candidates = [deletion for deletion in deleted.events if _may_hit(deletion, event.lost)]
+    last_round = layout.shown_time(int(1000 * since))
+    whole_server = replace(advice, target=address.covering(advice.target))
+    if event.finding.id == events.RESTARTED:
+        point = deleted.range_end or last_round
+        yield f"restore them:\n{_restore(whole_server, (), point, '--only')}"
+    elif not candidates and event.finding.queue:
+        # Not --only: the first deletion after that time may be a routine clean.
+        yield f"restore them:\n{_restore(advice, event.lost, last_round)}"
+    elif not candidates:
+        yield f"restore them:\n{_restore(whole_server, (), last_round, '--only')}"
+    # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
+    candidates.sort(
+        key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
+    )
+    for deletion in candidates[:MAX_UNDO_COMMANDS]:
+        has_count = deletion.jobs and deletion.is_counted
+        jobs = f" of {counted(deletion.jobs, 'job')}" if has_count else ""
+        yield f"undo the {deletion.kind}{jobs}:\n{_undo(deletion, advice)}"
+    if more := len(candidates[MAX_UNDO_COMMANDS:]):
+        listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
+        yield f"list {counted(more, 'more deletion')}:\n{listing}"
+
+
+def _may_hit(accident: deletions.Event, queues: Sequence[Queue]) -> bool:
+    in_db = (queue for queue in queues if accident.db is None or queue.db in (None, accident.db))
+    return any(accident.base in (b"", queue.base_bytes) for queue in in_db)

@@ -1,0 +1,227 @@
+"""Sends messages and heartbeats. The URLs are secrets, so no name or error contains one."""
+
+import base64
+import hashlib
+import http.client
+import json
+import re
+import urllib.request
+from typing import TYPE_CHECKING, Any
+from urllib.error import URLError
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from sturdis.access import certificates
+from sturdis.errors import UsageError
+from sturdis.health.watch.markup import adaptive_card, inert, markdown
+from sturdis.health.watch.message import Message, Priority
+from sturdis.health.watch.notices import RESOLVED
+from sturdis.health.watch.services import (
+    add_previews,
+    common_service,
+    normalize_discord_url,
+    set_body_limit,
+)
+from sturdis.model.address import LOOPBACK
+from sturdis.text.invocation import sturdis
+
+if TYPE_CHECKING:
+    from apprise import Apprise, AppriseResult
+
+TIMEOUT_SECONDS = 10.0
+"""The socket timeout of a webhook request."""
+
+MAX_POSTS = 4
+"""Maximum number of posts that a message is split into, where a service limits their length."""
+
+RESERVED_CHARACTERS = 30
+"""Characters of each post that are reserved for Apprise's additions and for escaping."""
+
+SINGLE_POSTS = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
+"""The bytes of a post, where Apprise assumes more than ntfy takes, or far less than Teams."""
+
+PRIORITIES = {
+    "NotifyNtfy": ("low", "default", "high", "max"),
+    "NotifyGotify": (3, 5, 8, 10),
+    "NotifyPushover": (-1, 0, 0, 1),
+}
+"""For the services that have priorities, the value of each `Priority`."""
+
+MARKDOWN_SERVICES = frozenset(
+    {"NotifyDiscord", "NotifyGoogleChat", "NotifyMattermost", "NotifySlack", "NotifyWorkflows"}
+)
+
+IGNORED_PING = re.compile(rb"OK \([a-z ]{1,30}\)")
+"""How Healthchecks answers, with status 200, a ping that it has not recorded: `OK (not found)`."""
+
+APPRISE_HOSTS = re.compile(
+    r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
+    r"|webhook\.office\.com|logic\.azure\.com|api\.powerplatform\.com)"
+)
+"""Hosts whose plain https:// webhook URLs are passed to Apprise.
+
+Other hosts are not, because Apprise would claim some paths on any host, such as /notify/TOKEN.
+"""
+
+
+class Destination:
+    """A notification target: a service that Apprise supports, or a webhook.
+
+    Args:
+        url: An Apprise URL, or the http(s) URL of a webhook.
+        name: What to call it in the log.
+
+    Raises:
+        UsageError: `usage`: the URL is invalid.
+    """
+
+    def __init__(self, url: str, name: str) -> None:
+        self.name = name
+        self.key = hashlib.sha256(url.encode(errors="surrogateescape")).hexdigest()[:16]
+        """A hash of the URL, which identifies it in the stored state without revealing it."""
+        self.is_pager = url.lower().startswith("pagerduty://")
+        """Whether it is PagerDuty, where incidents are triggered and resolved by a key."""
+        self._url = url
+        self._service: Apprise | Webhook
+        if url.lower().startswith(("http://", "https://")):
+            self._service = Webhook(url, name)
+            if not APPRISE_HOSTS.fullmatch(self._service.host):
+                return
+        self._service = _apprise_service(url, name)
+
+    def send(self, message: Message, incident: str = "") -> str:
+        """Send a message. Return why that failed, or an empty string.
+
+        For a pager, `incident` is the deduplication key.
+        """
+        if isinstance(self._service, Webhook):
+            return self._service.post(json.dumps(message.values()).encode())
+        service = self.for_incident(incident, "trigger") if incident else self._service
+        plugin: Any = service[0]  # plugins differ in their attributes
+        # Options in the URL take precedence over ours.
+        options = parse_qs(self._url.partition("?")[2].lower())
+        kind = type(plugin).__name__
+        if kind in PRIORITIES and "priority" not in options:
+            plugin.priority = PRIORITIES[kind][message.priority]
+        if hasattr(plugin, "click") and "click" not in options:
+            plugin.click = message.link or None
+        title = inert(message.title)
+        posts = 1 if self.is_pager else MAX_POSTS
+        post_length = plugin.body_maxlen
+        if kind in SINGLE_POSTS:
+            post_length = set_body_limit(plugin, SINGLE_POSTS[kind])
+            if post_length == SINGLE_POSTS[kind]:  # else Apprise has kept a lower limit
+                posts = 1
+        room = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
+        body, body_format = message.summary(room), "text"
+        if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) == ["markdown"]:
+            body = adaptive_card(body) if kind == "NotifyWorkflows" else markdown(body)
+            # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
+            body_format = str(plugin.resolve_format("markdown").value)
+        body = f"{inert(body)}\n{message.link}".rstrip()
+        return _failure(service.notify(body, title, _level(message), body_format=body_format))
+
+    def resolve(self, incident: str) -> str:
+        """Resolve a pager incident by its key. Return why that failed, or an empty string."""
+        return _failure(self.for_incident(incident, "resolve").notify(RESOLVED))
+
+    def for_incident(self, key: str, action: str) -> "Apprise":
+        """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
+        separator = "&" if "?" in self._url else "?"
+        return _apprise_service(f"{self._url}{separator}dedup={key}&action={action}", self.name)
+
+
+def _apprise_service(url: str, name: str) -> "Apprise":
+    import apprise
+
+    url = normalize_discord_url(url)
+    service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
+    if not service.add([common_service(url, service.asset) or url]):
+        raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
+    # By default a long text is sent as it is, and Discord would refuse it in every round.
+    service[0].overflow_mode = apprise.OverflowMode.SPLIT
+    if type(service[0]).__name__ == "NotifySlack":
+        add_previews(service[0])
+    return service
+
+
+def _failure(result: "AppriseResult") -> str:
+    """Return why a delivery failed, or an empty string.
+
+    Apprise's own log is not quoted, because it may contain a part of the secret URL.
+    """
+    with result:
+        if result:
+            return ""
+        log = "\n".join(entry.message for entry in result.logs())
+    # ntfy appends two digits to the HTTP status.
+    if status := re.search(r"\berror=([1-5]\d\d)", log):
+        return f"HTTP status {status[1]}"
+    if re.search("connection error", log, re.IGNORECASE):
+        return "the connection to the service failed"
+    return "the service could not be reached, or refused the message"
+
+
+def _level(message: Message) -> str:
+    """Return Apprise's type of a message, from which services take a colour or an urgency."""
+    if message.groups[0][0].ending == RESOLVED and message.priority is Priority.LOW:
+        return "success"
+    return {Priority.URGENT: "failure", Priority.HIGH: "warning"}.get(message.priority, "info")
+
+
+class Webhook:
+    """An http(s) URL; arguments and errors as for `Destination`."""
+
+    def __init__(self, url: str, name: str) -> None:
+        try:
+            parts = urlsplit(url)
+            is_valid = parts.scheme in ("http", "https") and parts.port != 0
+        except ValueError:
+            is_valid = False
+        if not (is_valid and parts.hostname and re.fullmatch(r"[!-~]+", url)):
+            raise _invalid(name, "it must be http(s)://HOST[:PORT]/PATH, in ASCII without spaces")
+        self.host = parts.hostname
+        login, _at, host_and_port = parts.netloc.rpartition("@")
+        self._url = parts._replace(netloc=host_and_port).geturl()
+        self._headers = {"User-Agent": "sturdis", "Content-Type": "application/json"}
+        if login:
+            self._headers["Authorization"] = (
+                "Basic " + base64.b64encode(unquote(login).encode()).decode()
+            )
+
+    def post(self, body: bytes) -> str:
+        """POST a JSON body. Return why that failed, or an empty string."""
+        return self._call(body)
+
+    def beat(self) -> str:
+        """GET the URL as a heartbeat. Return why it was not recorded, or an empty string."""
+        return self._call(None)
+
+    def _call(self, body: bytes | None) -> str:
+        # Without a handler for redirects, which would turn the POST into a GET without the body.
+        opener = urllib.request.OpenerDirector()
+        opener.add_handler(urllib.request.ProxyHandler({} if self.host in LOOPBACK else None))
+        opener.add_handler(urllib.request.HTTPHandler())
+        if self._url.startswith("https"):
+            opener.add_handler(urllib.request.HTTPSHandler(context=certificates.client_context()))
+        request = urllib.request.Request(self._url, body, self._headers)  # noqa: S310  http(s)
+        try:
+            with opener.open(request, timeout=TIMEOUT_SECONDS) as answer:
+                if not 200 <= answer.status < 300:  # noqa: PLR2004
+                    return f"HTTP status {answer.status}"
+                if body is None and (ignored := IGNORED_PING.match(answer.read(40))):
+                    return f'it reached no check: the answer was "{ignored[0].decode()}"'
+                return ""
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            cause = error.reason if isinstance(error, URLError) else error
+            # A TLS error's message may name the host, so only its code is returned.
+            code = getattr(cause, "reason", None) or getattr(cause, "strerror", None)
+            return str(code or type(cause).__name__)
+
+
+def _invalid(name: str, why: str) -> UsageError:
+    return UsageError(
+        "usage",
+        f"{name} is not valid",
+        why=why,
+        do=f"see docs/watch.md for examples, and try it with {sturdis()} watch --test",
+    )

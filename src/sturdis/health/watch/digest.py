@@ -1,0 +1,98 @@
+"""The daily digest: the jobs that failed for good, and whatever else is unusual but no alarm."""
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.health.watch.case import MAX_NAMES_SHOWN
+from sturdis.health.watch.history import Figures
+from sturdis.health.watch.notices import key_of
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.tally import MAX_NAMES
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import listed, printable
+
+ID = "watch.digest"
+"""What `--ignore` names to switch it off."""
+
+DUE_SECONDS = 9 * 3600
+"""When it is sent: after midnight in the watcher's time zone."""
+
+MAX_UNUSUAL = 200
+
+
+class Outcomes(Struct):
+    """The jobs of one queue that have finished since the last digest."""
+
+    queue: Queue
+    finished: int = 0
+    failed: int = 0
+    retried: int = 0
+    names: dict[str, int] = {}
+    """The failed jobs by name, as far as that is known."""
+
+
+class Digest(Struct):
+    """What has been collected for the next digest."""
+
+    since: float = 0
+    outcomes: dict[str, Outcomes] = {}
+    unusual: dict[str, Diagnosis] = {}
+
+    def add(
+        self, round_: Round, unusual: Iterable[Diagnosis], figures: Mapping[str, Figures]
+    ) -> None:
+        """Collect a round. `figures` has estimates for the queues whose events were missed."""
+        self.since = self.since or round_.began
+        for finding in unusual:
+            if len(self.unusual) < MAX_UNUSUAL or key_of(finding) in self.unusual:
+                fact = finding.seen.removeprefix(f"{finding.place}: ")
+                dated_fact = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
+                entry = replace(finding, severity=Severity.MINOR, seen=dated_fact)
+                self.unusual[key_of(finding)] = entry
+        for place, activity in round_.activity.items():
+            counts = figures[place] if place in figures and not activity.is_complete else None
+            failed = max(activity.recent.failed, counts.failed if counts else 0)
+            completed = max(activity.recent.completed, counts.completed if counts else 0)
+            if failed or completed:
+                outcomes = self.outcomes.setdefault(place, Outcomes(round_.queues[place].queue))
+                outcomes.finished += failed + completed
+                outcomes.failed += failed
+                outcomes.retried += activity.recent.retried
+                for name, jobs in activity.failed_names.items():
+                    if name and (len(outcomes.names) < MAX_NAMES or name in outcomes.names):
+                        outcomes.names[name] = outcomes.names.get(name, 0) + jobs
+
+    def is_due(self, now: float) -> bool:
+        """Return whether the time of day for a digest has passed since the collecting began."""
+        first, last = (datetime.fromtimestamp(at - DUE_SECONDS).date() for at in (self.since, now))  # noqa: DTZ006
+        return last > first
+
+    def findings(self, commands: Commands) -> list[Diagnosis]:
+        """Return its entries: the queues with the most failed jobs first, then the rest."""
+        entries = []
+        for outcomes in sorted(self.outcomes.values(), key=lambda outcomes: -outcomes.failed):
+            if not outcomes.failed:
+                break
+            worst = sorted(outcomes.names.items(), key=lambda item: -item[1])
+            names = [f"{jobs:,} named {printable(name)}" for name, jobs in worst]
+            counts = f"{outcomes.failed:,} of {outcomes.finished:,} that finished"
+            counts += f" ({listed(names, MAX_NAMES_SHOWN)})" * bool(names)
+            counts += f"; {outcomes.retried:,} were retried" * bool(outcomes.retried)
+            entry = Diagnosis(
+                "jobs.failed",
+                Severity.MINOR,
+                "jobs failed for good",
+                f"{outcomes.queue}: {counts}",
+                "They have used up their attempts. One that fails after a retry counts again.",
+                f"{queue_task(commands, 'show', outcomes.queue)}    shows the errors of those kept",
+                since=self.since,
+            )
+            entries.append(entry.about(outcomes.queue))
+        return [*entries, *self.unusual.values()]

@@ -1,0 +1,194 @@
+"""Delivers each round's notices through a persistent outbox, and sends the heartbeat.
+
+A notice reports an event, or that a finding has begun, persists or has ended. A silence is a period
+in which the user has suspended notifications.
+"""
+
+import threading
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from msgspec import Struct
+
+from sturdis.errors import OutputError
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch import incidents, silence
+from sturdis.health.watch.delivery import Destination, Webhook
+from sturdis.health.watch.message import Message
+from sturdis.health.watch.notices import Notice, fingerprint
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.state import State, StateFolder
+from sturdis.model.report import Severity
+from sturdis.text.invocation import sturdis
+
+MAX_UNDELIVERED = 5_000
+"""Maximum notices queued for one destination, or during a silence. The oldest are dropped."""
+
+SETTLING_ROUNDS = 5
+"""Complete rounds after which a new watcher resolves the pager incidents it has not confirmed."""
+
+MAX_RESOLVES_PER_ROUND = 60
+"""Keeps the requests that resolve incidents well within a pager's rate limit."""
+
+
+class Deployment(Struct, frozen=True):
+    """The name and links that messages show for the watched server. Each may be empty."""
+
+    name: str = ""
+    page: str = ""
+    """The external URL of the page of `watch`."""
+    board: str = ""
+    """The URL of the team's bull-board."""
+
+    def message(self, target: str, notices: Sequence[Notice]) -> Message:
+        """Return a message of these notices, with this deployment's name and link."""
+        return Message(target, notices, self.name, self.page)
+
+
+class Dispatcher:
+    """Delivers notices, and keeps in the state what is not delivered yet.
+
+    Args:
+        destinations: Where messages go.
+        heartbeat: Called after each round that leaves nothing undelivered.
+        deployment: The name and links to show in messages.
+        folder: Where the state is saved.
+        state: The watcher's state, which is changed in place.
+        warn: Called with a warning when delivering or saving fails.
+    """
+
+    def __init__(
+        self,
+        destinations: Sequence[Destination],
+        heartbeat: Webhook | None,
+        deployment: Deployment,
+        *,
+        folder: StateFolder,
+        state: State,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._destinations, self._heartbeat, self._deployment = destinations, heartbeat, deployment
+        self._folder, self._state, self._warn = folder, state, warn
+        self._saving = threading.Lock()
+        self.silenced_until: float | None = None
+        former = incidents.of_earlier_release(state.target, state.findings.values())
+        state.incidents = {
+            pager.key: state.incidents.get(pager.key, dict(former))
+            for pager in destinations
+            if pager.is_pager
+        }
+
+    def findings(self) -> list[Diagnosis]:
+        """Return a finding if the last heartbeat failed."""
+        finding = Diagnosis(
+            "watch.heartbeat",
+            Severity.SERIOUS,
+            "the heartbeat of watch does not arrive",
+            self._state.heartbeat_failure,
+            "If watch stops, it may go unnoticed.",
+            f"compare its URL with that of the check; {sturdis()} watch --test    tries it",
+        )
+        return [finding] if self._heartbeat and finding.seen else []
+
+    def enqueue(self, notices: Sequence[Notice], round_: Round) -> Sequence[Notice]:
+        """Queue a round's notices and save the state. Return those that no silence holds back."""
+        state = self._state
+        self.silenced_until = silence.requested(self._folder.path, round_.at)
+        if self.silenced_until:
+            state.withheld = [*(state.withheld or ()), *notices][-MAX_UNDELIVERED:]
+            notices = ()
+        elif state.withheld is not None:
+            events = [notice for notice in notices if notice.kind == "event"]
+            others = [notice for notice in notices if notice.kind != "event"]
+            notices = events + silence.catch_up(state.withheld + others, state.findings, round_.at)
+            state.withheld = None
+        keys = (destination.key for destination in self._destinations)
+        state.outbox = {
+            key: [*state.outbox.get(key, ()), *notices][-MAX_UNDELIVERED:] for key in keys
+        }
+        if round_.has_all_queues and state.settled_rounds < SETTLING_ROUNDS:
+            state.settled_rounds += 1
+            if state.settled_rounds == SETTLING_ROUNDS:
+                self._adopt_incidents(round_.queues)
+        self._save()
+        return notices
+
+    def _adopt_incidents(self, queues: Collection[str]) -> None:
+        """Assume that every possible incident is open, so that stale ones get resolved.
+
+        An earlier watcher may have opened them and then lost its state.
+        """
+        for opened in self._state.incidents.values():
+            for incident in incidents.possible(queues):
+                opened.setdefault(incident, self._key(incident))
+
+    def _key(self, incident: str) -> str:
+        """Return the pager's key of an incident: the same for every watcher of a server."""
+        return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
+
+    def deliver(self) -> bool:
+        """Send each destination its queued notices, and return whether all succeeded."""
+        due = () if self.silenced_until else self._destinations
+        # Ctrl-C waits for the threads, so that a message that was sent is recorded as sent.
+        with ThreadPoolExecutor(len(due) or 1) as pool:
+            return all(list(pool.map(self._deliver_to, due)))
+
+    def beat(self) -> bool:
+        """Call the heartbeat, if there is one; return False if that failed."""
+        failure = self._heartbeat.beat() if self._heartbeat else ""
+        if failure:
+            self._warn(f"the heartbeat failed: {failure}")
+        if failure != self._state.heartbeat_failure:
+            self._state.heartbeat_failure = failure
+            self._save()
+        return not failure
+
+    def _deliver_to(self, destination: Destination) -> bool:
+        failure = self._page(destination) if destination.is_pager else self._send(destination)
+        if failure:
+            with self._saving:
+                self._warn(f"{destination.name} failed, and is tried again next round: {failure}")
+        return not failure
+
+    def _send(self, destination: Destination) -> str:
+        state = self._state
+        if not (notices := state.outbox[destination.key]):
+            return ""
+        if not (failure := destination.send(self._deployment.message(state.target, notices))):
+            state.outbox[destination.key] = []
+            self._save()
+        return failure
+
+    def _page(self, pager: Destination) -> str:
+        """Trigger pager incidents for queued notices, and resolve those that have ended."""
+        state = self._state
+        opened, failure = dict(state.incidents[pager.key]), ""
+        by_incident: dict[str, list[Notice]] = {}
+        for notice in state.outbox[pager.key]:
+            by_incident.setdefault(incidents.of_notice(notice), []).append(notice)
+        by_incident.pop("", None)
+        for incident, notices in list(by_incident.items()):
+            key = opened.get(incident) or self._key(incident)
+            if failure := pager.send(self._deployment.message(state.target, notices), key):
+                break
+            del by_incident[incident]
+            if notices[0].kind != "event":
+                opened[incident] = key
+        still_open = incidents.holding(state.findings.values())
+        ended = [] if failure else [incident for incident in opened if incident not in still_open]
+        for incident in ended[:MAX_RESOLVES_PER_ROUND]:
+            if failure := pager.resolve(opened[incident]):
+                break
+            del opened[incident]
+        unsent = [notice for notices in by_incident.values() for notice in notices]
+        if (unsent, opened) != (state.outbox[pager.key], state.incidents[pager.key]):
+            state.outbox[pager.key], state.incidents[pager.key] = unsent, opened
+            self._save()
+        return failure
+
+    def _save(self) -> None:
+        with self._saving:
+            try:
+                self._folder.save(self._state)
+            except OutputError as error:  # keep notifying even if the disk is full
+                self._warn(f"{error.what}: {error.why}")

@@ -1,0 +1,318 @@
+"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.health.doctor.judge.outcomes import HOUR
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.rounds import Round
+from sturdis.model import replies, servers
+from sturdis.model.bullmq.queues import Queue, unfinished
+from sturdis.model.commands import Commands
+from sturdis.model.precautions import BEFORE_A_RESTART
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting, listed
+
+RESTARTED, FAILED_OVER = "server.restarted", "server.failover"
+FLUSHED, LOST = "server.flushed", "jobs.lost"
+
+MIN_LOST_JOBS, MIN_LOST_PERCENT = 10, 25
+"""How many of a queue's unfinished jobs must vanish before a loss is reported.
+
+Both must be reached. After a restart, failover or flush, any loss is reported.
+"""
+
+FINAL_EVENTS = ("completed", "failed", "removed")
+"""The BullMQ events that explain why a job is no longer unfinished."""
+
+NOTICED_SECONDS = 30
+"""How long after a loss a backup by exports may notice it."""
+
+MAX_SIMILAR_EVENTS_PER_HOUR = 3
+"""Limits repeated notifications, such as for a server that crashes in a loop."""
+
+REPEATS = "This keeps happening; after three messages in an hour, only a far larger loss is sent."
+
+
+class NodeMark(Struct, frozen=True):
+    """A master's counters in one round, kept for comparison with the next."""
+
+    at: float
+    uptime: int
+    port: str
+    role: str
+    flushes: int
+    syncs: int | None = 0
+    """Dragonfly's REPLICAOF calls; None while it is a replica, and 0 on other servers.
+
+    Dragonfly counts a full sync as a FLUSHALL, which must not be reported as a flush.
+    """
+
+
+class QueueMark(Struct, frozen=True, array_like=True):
+    """A queue's counters in one round, kept for comparison with the next."""
+
+    queue: Queue
+    at: float
+    """When the round began."""
+    ended: float
+    """When the round ended."""
+    unfinished: int
+    failed: int
+    counter: int
+    events: int
+    events_added: int | None = None
+    last_event_ms: int | None = None
+    """The time of the newest event, read after the jobs were counted; None if not read."""
+
+
+class Baseline(Struct, frozen=True):
+    """The last known counters of each master by its run_id, and of each queue by its name."""
+
+    nodes: dict[str, NodeMark] = {}
+    queues: dict[str, QueueMark] = {}
+
+
+class Event(Struct, frozen=True):
+    """Something that happened between two rounds."""
+
+    finding: Diagnosis
+    lost: Sequence[Queue] = ()
+    """The queues that lost jobs."""
+    jobs: int = 0
+    """The number of lost jobs."""
+    prevention: str = ""
+    """The advice that also holds if there is a backup."""
+
+
+def compare(
+    before: Baseline, round_: Round, commands: Commands
+) -> tuple[Baseline, list[Event], set[str]]:
+    """Return the next baseline, the events since the last one, and the emptied queues."""
+    nodes, causes = _compare_nodes(before.nodes, round_, commands)
+    queues = {} if round_.has_all_queues else dict(before.queues)
+    queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
+    losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
+    events = [Event(cause) for cause in causes]
+    if causes and losses:
+        affected = [before.queues[name].queue for name in losses]
+        finding, total = _with_losses(causes[0], losses, commands), sum(losses.values())
+        events[0] = Event(finding, affected, total, f"{BEFORE_A_RESTART}\n{causes[0].do}")
+    else:
+        for name, jobs in losses.items():
+            mark = before.queues[name]
+            if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
+                finding = _loss(mark, jobs, round_, commands)
+                events.append(Event(finding, [mark.queue], jobs, BEFORE_A_RESTART))
+    emptied = {name for name, jobs in losses.items() if jobs == before.queues[name].unfinished}
+    emptied.update(str(queue) for event in events for queue in event.lost)
+    return Baseline(nodes, queues), events, emptied
+
+
+def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
+    snapshot = queue.after
+    failed = snapshot.counts.get("failed", 0)
+    history = queue.history or History()
+    last_ms = history.time_ms(history.events[-1]) if history.events else None
+    jobs = unfinished(snapshot.counts), failed, snapshot.counter
+    events = snapshot.events, history.events_added, last_ms
+    return QueueMark(queue.queue, round_.began, round_.at, *jobs, *events)
+
+
+def _compare_nodes(
+    before: Mapping[str, NodeMark], round_: Round, commands: Commands
+) -> tuple[dict[str, NodeMark], list[Diagnosis]]:
+    current = {
+        node.after.get("run_id", ""): _node_mark(node, round_.began) for node in round_.masters
+    }
+    missing = {run_id: mark for run_id, mark in before.items() if run_id not in current}
+    findings: list[Diagnosis] = []
+    for run_id, mark in current.items():
+        if run_id in before:
+            findings += _compare_same_process(run_id, before[run_id], mark, commands)
+        elif missing:  # otherwise it is a master that was not reached before
+            same_port = (run_id for run_id, node in missing.items() if node.port == mark.port)
+            old = missing.pop(next(same_port, next(iter(missing))))
+            is_restart = old.port == mark.port and mark.uptime <= round_.at - old.at + 1
+            findings.append((_restart if is_restart else _failover)(old, mark, commands))
+    return missing | current, findings
+
+
+def _node_mark(master: ServerActivity, at: float) -> NodeMark:
+    info, uptime = master.after, master.number("uptime_in_seconds")
+    role, flushes = info.get("role", ""), replies.calls(info, "flushall", "flushdb")
+    syncs: int | None = 0
+    if servers.is_dragonfly(info):
+        syncs = replies.calls(info, "replicaof", "slaveof") if role == "master" else None
+    return NodeMark(at, uptime, info.get("tcp_port", ""), role, flushes, syncs)
+
+
+def _compare_same_process(
+    run: str, old: NodeMark, new: NodeMark, commands: Commands
+) -> Iterator[Diagnosis]:
+    if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
+        yield Diagnosis(
+            FLUSHED,
+            Severity.SERIOUS,
+            "a client emptied a database",
+            f"calls of FLUSHALL and FLUSHDB rose from {old.flushes} to {new.flushes}",
+            "That deletes its jobs and schedulers. The clear() of a cache library often does it. "
+            "So does a restore with --replace.",
+            "give caches another server, or deny flushall and flushdb to their user",
+            since=old.at,
+        )
+    if new.uptime < old.uptime and not run:  # some services hide the run id
+        yield _restart(old, new, commands)
+    elif new.role != old.role:
+        yield _failover(old, new, commands)
+
+
+def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
+    return Diagnosis(
+        RESTARTED,
+        Severity.SERIOUS,
+        "the server restarted",
+        f"it has been up for {lasting(new.uptime)}, after at least {lasting(old.uptime)} before",
+        "Writes that were not on disk are gone, and jobs that were active may run twice.",
+        f"the server's log says why it stopped; {commands.sturdis('verify')}    shows what a "
+        "restart can lose",
+        since=old.at,
+    )
+
+
+def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
+    role = "a replica" if new.role == "slave" else "the master"
+    return Diagnosis(
+        FAILED_OVER,
+        Severity.SERIOUS,
+        "there was a failover",
+        f"a server that has been up for {lasting(new.uptime)} now answers as {role}",
+        "Writes that had not reached the replica are gone, and active jobs may run twice.",
+        f"{commands.sturdis('doctor')}    shows whether the workers have followed",
+        since=old.at,
+    )
+
+
+def _lost(mark: QueueMark, round_: Round) -> int:
+    """Return how many unfinished jobs vanished without an event; 0 if that is unknown."""
+    queue = round_.queues.get(str(mark.queue))
+    if queue is None:
+        # An empty Bull queue with a custom prefix is not discovered, so its absence proves nothing.
+        is_known_when_empty = mark.events or mark.queue.prefix == "bull"
+        return mark.unfinished if round_.has_all_queues and is_known_when_empty else 0
+    snapshot = queue.after
+    decrease = mark.unfinished - unfinished(snapshot.counts)
+    if decrease <= 0:
+        return 0
+    activity = round_.activity.get(queue.name)
+    if mark.events and activity and activity.is_complete:
+        return max(0, decrease - activity.settled)
+    # Bull has no removal event, and events may have been missed, so use the sampled events.
+    window = round_.at - mark.at
+    history = queue.history or History()
+    events = history.events
+    is_whole_stream = (
+        0 < mark.events <= snapshot.events <= len(events)
+        and snapshot.events < snapshot.events_limit
+    )
+    if snapshot.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
+        return max(0, decrease - _ended(mark, history, window))
+    # The sample does not reach back to the last round. But every ended job writes an event, so the
+    # stream's growth is an upper bound on them.
+    added = history.events_added
+    if added is None or mark.events_added is None or added < mark.events_added:
+        return 0
+    return max(0, decrease - (added - mark.events_added))
+
+
+def _ended(mark: QueueMark, history: History, seconds: float) -> int:
+    """Return how many of the jobs counted in `mark` may have ended in the last `seconds`."""
+    ended, newer = 0, set[str]()
+    for event in history.events:
+        if event.kind == "added":
+            if mark.last_event_ms and history.time_ms(event) > mark.last_event_ms:
+                newer.add(event.job)
+        elif event.kind in FINAL_EVENTS and event.age <= seconds and event.job not in newer:
+            ended += 1
+    return ended
+
+
+def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
+    worst = sorted(losses, key=lambda name: -losses[name])
+    names = listed([f"{losses[name]:,} of {name}" for name in worst], 10)
+    return replace(
+        cause,
+        severity=Severity.CRITICAL,
+        what=f"{cause.what}, and jobs are gone",
+        seen=f"{cause.seen}; jobs that were unfinished in the last round are gone: {names}",
+        do=f"{_without_archive(commands)}\n{cause.do}",
+    )
+
+
+def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
+    name = str(mark.queue)
+    how = "no event says that they ended" if name in round_.queues else "so is the queue"
+    fields = (field for master in round_.masters for field in master.after)
+    flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
+    return Diagnosis(
+        LOST,
+        Severity.CRITICAL,
+        "jobs are gone",
+        f"{name}: {'' if jobs == mark.unfinished else 'at least '}{jobs:,} of the "
+        f"{mark.unfinished:,} jobs that were unfinished in the last round are gone, and {how}",
+        f"Jobs vanish in this way by obliterate(), drain(), clean(), {flush}a DEL by hand, or "
+        "eviction.",
+        _without_archive(commands),
+        since=mark.at,
+    ).about(mark.queue)
+
+
+def _without_archive(commands: Commands) -> str:
+    return (
+        "restore them from a backup, or have their producers add them again; "
+        f"{commands.sturdis('queues')}    shows what is left\n{BEFORE_A_RESTART}"
+    )
+
+
+def is_known(
+    notice: Notice, sent: Sequence[Notice], seconds: float, notified: Collection[str] = ()
+) -> bool:
+    """Return whether a finding's new losses are all events that were sent in the last `seconds`.
+
+    `notified` are the subjects that earlier notices of the finding have named.
+    """
+    recent = [
+        event
+        for event in sent
+        if event.finding.severity is Severity.CRITICAL and notice.at - event.at <= seconds
+    ]
+    new = [loss for loss in notice.finding.losses if loss.subject not in notified]
+    for loss in new:
+        in_place = (event for event in recent if event.finding.place in loss.places)
+        if not any(loss.at <= event.at + NOTICED_SECONDS for event in in_place):
+            return False
+    return bool(notice.kind == "problem" and new)
+
+
+def worth_telling(
+    event: Diagnosis, at: float, sent: Sequence[Notice], lost_jobs: int = 0
+) -> Notice | None:
+    """Return the notice of an event; None if too many like it were sent in the last hour.
+
+    A loss that is more than twice as large as the earlier ones is always reported.
+    """
+    earlier_losses = [
+        earlier.lost_jobs
+        for earlier in sent
+        if at - earlier.at < HOUR
+        and (earlier.finding.what, earlier.finding.place) == (event.what, event.place)
+    ]
+    if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
+        return None
+    note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
+    return Notice("event", at, event, note, lost_jobs)

@@ -1,0 +1,219 @@
+"""Reads the events and schedulers of one master's queues into each queue's tally."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from sturdis.access.bullmq import events
+from sturdis.access.bullmq.follow import Follower
+from sturdis.access.redis import budget, keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import AccessError, TargetError
+from sturdis.health.watch.tally import Tally
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot, unfinished
+from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.bullmq.text import to_text
+from sturdis.model.replies import array, strings
+
+if TYPE_CHECKING:
+    from sturdis.model.address import Address
+
+MAX_READS = 50
+"""Maximum number of consecutive event reads. The rest waits for the next poll."""
+
+MAX_NAMES_READ = 100
+"""Maximum number of job names fetched with HGET per batch, where no event has the name."""
+
+MAX_SCHEDULERS = 100
+"""Maximum number of schedulers tracked per queue. Those due first are chosen."""
+
+MAX_JOBS = 10_000
+"""Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
+
+PAST_EVENTS, MIN_PAST_EVENTS, ALL_PAST_EVENTS = 1_000, 10, 10_000
+"""Past events to read for newly discovered queues: most and least per queue, and in total."""
+
+
+class Feed:
+    """Follows the queues of one master. During a round it uses that round's connection.
+
+    Args:
+        is_node: Whether the master is one of a Redis Cluster.
+    """
+
+    def __init__(self, *, is_node: bool) -> None:
+        self.tallies: dict[Queue, Tally] = {}
+        self.clock_offset = 0.0
+        """Seconds that the server's clock is ahead of ours."""
+        self.address: Address | None = None
+        """The address to poll between rounds; None disables polling."""
+        self.refusal = ""
+        """The server's error if it refused the last read; otherwise empty."""
+        self.seconds_to_overflow = float("inf")
+        """Seconds until the busiest stream trims away unread events, at its latest rate."""
+        self._limits: dict[Queue, int] = {}
+        self._streams, self._channels = Follower(by_slot=is_node), Follower()
+        self._link: Link | None = None
+        self._last_read = time.monotonic()
+
+    @property
+    def now(self) -> float:
+        """The server's time."""
+        return time.time() + self.clock_offset
+
+    @property
+    def has_channels(self) -> bool:
+        """Whether any queue is a Bull queue, whose events come over Pub/Sub."""
+        return bool(self._channels.queues)
+
+    def close(self) -> None:
+        """Close the feed's own connections."""
+        with self._channels:
+            self._disconnect()
+
+    def follow(
+        self,
+        link: Link,
+        snapshots: Sequence[QueueSnapshot],
+        tally_of: Callable[[Queue, float | None], Tally],
+        known: Callable[[Queue], bool],
+    ) -> None:
+        """Follow these queues and no others, and read their schedulers.
+
+        Args:
+            link: A connection to the master.
+            snapshots: Its queues.
+            tally_of: Returns the tally of a queue, given the time of its first event if it is new.
+            known: Returns whether a queue has a tally.
+
+        Raises:
+            RefusedError: The user may not read them.
+        """
+        for queue in self.tallies.keys() - {snapshot.queue for snapshot in snapshots}:
+            del self.tallies[queue]
+            self._streams.forget(queue)
+            self._channels.forget(queue)
+        self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
+        new = sum(not known(snapshot.queue) for snapshot in snapshots)
+        depth = min(PAST_EVENTS, max(MIN_PAST_EVENTS, ALL_PAST_EVENTS // max(1, new)))
+        for snapshot in snapshots:
+            queue, is_new, past = snapshot.queue, not known(snapshot.queue), []
+            with keyspace.selected(link, queue.db):
+                if is_new and snapshot.events:
+                    past = (next(events.newest(link, [queue], depth)) or [])[::-1]
+                tally = tally_of(queue, past[0].time_ms / 1000 if past else None)
+                self.tallies[queue] = tally
+                # A working scheduler always has a pending job, so an empty queue needs no read.
+                if is_new or tally.record.schedules or unfinished(snapshot.counts):
+                    self._read_schedulers(link, snapshot, tally)
+                if past:
+                    self._count(link, queue, past)
+                    tally.record.cursor = past[-1].id
+            if snapshot.is_of_bull:
+                self._streams.forget(queue)
+                if queue not in self._channels.queues:
+                    self._channels.subscribe(queue)
+                    tally.miss_events(self.now)
+            elif queue not in self._streams.cursors:
+                self._channels.forget(queue)
+                self._streams.follow(queue, tally.record.cursor)
+
+    def _read_schedulers(self, link: Link, snapshot: QueueSnapshot, tally: Tally) -> None:
+        queue = snapshot.queue
+        (reply,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1, "WITHSCORES")])
+        words = strings(reply)
+        scores = zip(words[::2], words[1::2], strict=True)
+        due_ms = {
+            member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
+        }
+        new = [member for member in due_ms if to_text(member) not in tally.record.schedules]
+        keys = (queue.key(layout.SCHEDULED + member) for member in new)
+        hashes = ask(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
+        schedulers = []
+        for member, values in zip(new, hashes, strict=True):
+            pairs = zip(_SCHEDULER_FIELDS, array(values), strict=False)
+            stored = {name: value for name, value in pairs if isinstance(value, bytes)}
+            schedulers.append(Scheduler.of(member, due_ms[member], stored, snapshot.release))
+        tally.see_schedulers(self.now, due_ms, schedulers, is_all=len(words) < 2 * MAX_SCHEDULERS)
+
+    def read(self, link: Link) -> None:
+        """Count all new events. A refusal is kept in `refusal`.
+
+        Raises:
+            TargetError: The server does not answer.
+        """
+        self.refusal, now = "", time.monotonic()
+        seconds, self._last_read = now - self._last_read, now
+        counts = self._drain(link, self._streams)
+        self._drain(link, self._channels)
+        times = (seconds * self._limits[queue] / count for queue, count in counts.items() if count)
+        self.seconds_to_overflow = min(times, default=float("inf"))
+
+    def read_between_rounds(self, *, only_channels: bool) -> None:
+        """Poll on a separate connection. After a failure, polling stops until the next round."""
+        if self.address is None:
+            return
+        try:
+            if only_channels and not self._channels.has_messages():
+                return
+            if self._link is None or self._link.address != self.address:
+                self._disconnect()
+                self._link = Link(self.address)
+            if only_channels:
+                self._drain(self._link, self._channels)
+            else:
+                self.read(self._link)
+        except (AccessError, TargetError):
+            self._disconnect()
+            self.address = None
+
+    def _disconnect(self) -> None:
+        if self._link:
+            self._link.close()
+        self._link = None
+
+    def _drain(self, link: Link, follower: Follower) -> Mapping[Queue, int]:
+        """Count the new events of a follower, and return how many each queue had."""
+        counts = dict.fromkeys(follower.queues, 0)
+        masters, behind = Masters(link, one_node=True), set(counts)
+        try:
+            for _read in range(MAX_READS):
+                if not behind:
+                    break
+                batches = follower.read(masters)
+                for batch in batches:
+                    tally = self.tallies[batch.queue]
+                    if batch.gap:
+                        tally.miss_events(self.now)
+                    tally.record.cursor = batch.cursor
+                    counts[batch.queue] += len(batch.events)
+                for batch in batches:
+                    offset = self.clock_offset if follower is self._channels else 0.0
+                    self._count(link, batch.queue, batch.events, offset)
+                behind = {batch.queue for batch in batches if batch.has_more}
+        except RefusedError as error:
+            self.refusal, behind = str(error), set(counts)
+        self.refusal = self.refusal or next(iter(follower.unread.values()), "")
+        for queue in behind | follower.unread.keys():
+            self.tallies[queue].miss_events(self.now)
+        return counts
+
+    def _count(
+        self, link: Link, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
+    ) -> None:
+        tally, names = self.tallies[queue], {}
+        if jobs := tally.nameless(batch)[:MAX_NAMES_READ]:
+            with keyspace.selected(link, queue.db):
+                replies = budget.call_all(link, [("HGET", queue.key(job), "name") for job in jobs])
+            names = {
+                job: name for job, name in zip(jobs, replies, strict=True) if type(name) is bytes
+            }
+        room = MAX_JOBS - sum(other.remembered for other in self.tallies.values())
+        tally.count(batch, names, room=room, clock_offset=clock_offset)
+
+
+_SCHEDULER_FIELDS = (b"name", b"pattern", b"every", b"tz", b"endDate", b"limit", b"ic")
+"""The fields to read from a scheduler's hash. Job data is left out."""

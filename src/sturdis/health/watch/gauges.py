@@ -1,0 +1,76 @@
+"""Extracts the values for metrics from a round, whose full samples are too large to keep."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.health.doctor.facts import KeyCheck, QueueSamples
+from sturdis.health.watch.rounds import UNREACHABLE, Round
+from sturdis.model.bullmq.problems import FINDING_IDS, Problem
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.facts import Unseen
+
+
+class Gauges(Struct, frozen=True):
+    """The metric values of one round. A value that was not observed is None or absent."""
+
+    is_up: bool | None = None
+    info: Mapping[str, str] | None = None
+    """The fields of INFO, if the target is one server."""
+    stuck_parents: Mapping[Queue, int] = {}
+    dead_schedulers: Mapping[Queue, int] = {}
+    has_archive_problem: bool | None = None
+    """Whether doctor found a problem with the archive. It is meaningless without an archive."""
+
+
+def gauges_of(round_: Round) -> Gauges:
+    """Return the gauges of a round. Ignored findings still count."""
+    diagnoses = round_.diagnoses
+    ids = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
+    if not round_.masters:
+        return Gauges(is_up=False if UNREACHABLE in ids else None)
+    parents: dict[Queue, int] = {}
+    schedulers: dict[Queue, int] = {}
+    for master in round_.masters:
+        if isinstance(master.queues, Unseen):
+            continue
+        for samples in master.queues:
+            if samples.after.counts.get("waiting-children") == 0:
+                parents[samples.queue] = 0
+            if _is_on_time(round_, samples):
+                schedulers[samples.queue] = 0
+        if isinstance(check := master.check, KeyCheck):
+            parents |= _cases(check, "flows.stuck")
+            schedulers |= _cases(check, "schedulers.dead")
+    unseen = {name for fact in (*diagnoses.unseen, *diagnoses.accepted_unseen) for name in fact.ids}
+    info = round_.masters[0].after
+    return Gauges(
+        is_up=True,
+        info=None if round_.masters[1:] or info.get("cluster_enabled") == "1" else info,
+        stuck_parents=parents,
+        dead_schedulers=schedulers,
+        has_archive_problem=True if "archive" in ids else None if "archive" in unseen else False,
+    )
+
+
+def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
+    activity = round_.activity.get(queue.name)
+    return activity is not None and all(
+        scheduler.next_run is None or scheduler.next_run > round_.began
+        for scheduler in activity.schedulers
+    )
+
+
+def _cases(check: KeyCheck, finding: str) -> dict[Queue, int]:
+    """Count a finding's occurrences in each queue that has some, or was examined for them."""
+    problems: dict[Queue, list[Problem]] = {queue: [] for queue in check.examined}
+    for problem in check.problems:
+        if FINDING_IDS.get(problem.kind) == finding:
+            problems.setdefault(problem.queue, []).append(problem)
+    return {queue: _distinct_count(of_queue) for queue, of_queue in problems.items()}
+
+
+def _distinct_count(problems: Sequence[Problem]) -> int:
+    """Return a lower bound on the distinct cases: one parent may be stuck in several ways."""
+    named = {name for problem in problems for name in problem.examples}
+    return max((len(named), *(problem.count for problem in problems)))

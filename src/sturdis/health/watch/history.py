@@ -1,0 +1,265 @@
+"""Stores the last week's queue metrics and notices in a SQLite database of bounded size."""
+
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from sturdis.errors import OutputError
+from sturdis.health.doctor.facts import QueueSamples
+from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.events import Baseline, QueueMark
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.rounds import Round
+from sturdis.model import formats
+from sturdis.model.bullmq.queues import SPARE_IDS, unfinished
+
+HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
+
+STEPS = {HOUR: 60, DAY: 300, WEEK: 3600}
+"""The resolution of each retained time span, in seconds per data point."""
+
+MOST_QUEUES = 2_000
+"""Maximum number of queues recorded per round. Those with the most waiting jobs are kept."""
+
+MOST_NOTICES = 5_000
+
+_Point = TypeVar("_Point")
+
+SCHEMA = f"""
+PRAGMA user_version = {formats.FIRST};
+CREATE TABLE IF NOT EXISTS queues (
+    span, at, name, waiting, oldest, completed, failed, seconds, workers,
+    PRIMARY KEY (span, at, name)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS memory (span, at, used, maximum, PRIMARY KEY (span, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS notices (at, notice);
+"""
+
+ADD_QUEUE = """
+INSERT INTO queues VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (span, at, name) DO UPDATE SET
+    waiting = max(waiting, excluded.waiting),
+    oldest = max(oldest, excluded.oldest),
+    completed = completed + excluded.completed,
+    failed = failed + excluded.failed,
+    seconds = seconds + excluded.seconds,
+    workers = coalesce(min(workers, excluded.workers), workers, excluded.workers)
+"""
+
+ADD_MEMORY = """
+INSERT INTO memory VALUES (?, ?, ?, ?) ON CONFLICT (span, at) DO UPDATE SET
+    used = max(used, excluded.used), maximum = excluded.maximum
+"""
+
+
+class Figures(NamedTuple):
+    """A queue's metrics in one round. Over several, gauges keep the worst and counts add up."""
+
+    waiting: int
+    """The number of waiting jobs, including those of a paused queue."""
+    oldest: int
+    """Seconds for which the next job has waited."""
+    completed: int
+    failed: int
+    seconds: float
+    """The interval that `completed` and `failed` cover; 0 if they were not counted."""
+    workers: int | None
+    """The number of connected workers; None if they are not visible."""
+
+    @property
+    def throughput(self) -> float | None:
+        """Completed jobs per minute; None if unknown."""
+        return 60 * self.completed / self.seconds if self.seconds else None
+
+    @property
+    def failures(self) -> float | None:
+        """Failed jobs per minute; None if unknown."""
+        return 60 * self.failed / self.seconds if self.seconds else None
+
+
+class Memory(NamedTuple):
+    """The memory of the server in bytes; in a Redis Cluster, of the fullest master."""
+
+    used: int
+    limit: int
+    """The value of maxmemory; 0 if there is no limit."""
+
+
+def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
+    """Return the figures of each queue that a round has read."""
+    return {
+        name: Figures(
+            queue.after.held or queue.after.waiting,
+            _oldest(queue, round_.activity.get(name), round_.at),
+            *_finished(queue, round_.activity.get(name), before.queues.get(name), round_.at),
+            len(round_.workers_of(queue)) if round_.sees_workers(queue) else None,
+        )
+        for name, queue in round_.queues.items()
+    }
+
+
+def _oldest(queue: QueueSamples, activity: QueueActivity | None, now: float) -> int:
+    if queue.history and (jobs := (*queue.history.waiting, *queue.history.prioritized)):
+        return round(max(job.waited for job in jobs))
+    if activity and activity.started:
+        return round(activity.wait)
+    return max(0, round(now - queue.after.added_ms / 1000)) if queue.after.added_ms else 0
+
+
+def _finished(
+    queue: QueueSamples, activity: QueueActivity | None, mark: QueueMark | None, now: float
+) -> tuple[int, int, float]:
+    """Return the jobs that completed and failed since the last round, and the time counted."""
+    if mark is None or activity is None or now <= mark.ended:
+        return 0, 0, 0.0
+    seconds = max(0.1, round(now - mark.ended, 1))
+    if activity.is_complete:
+        return activity.recent.completed, activity.recent.failed, seconds
+    # Events were missed, so estimate from the ID counter: jobs that were added and are no longer
+    # unfinished must have ended.
+    added = queue.after.counter - mark.counter
+    if not 0 <= added < SPARE_IDS:  # the counter was reset, or raised by a restore or a move
+        return 0, 0, 0.0
+    failed = max(activity.recent.failed, queue.after.counts.get("failed", 0) - mark.failed)
+    decrease = mark.unfinished - unfinished(queue.after.counts)
+    return max(activity.recent.completed, added + decrease - failed), failed, seconds
+
+
+def memory_of(round_: Round) -> Memory | None:
+    """Return the memory of the fullest master; None if the round could not read it."""
+    readings = (
+        Memory(master.number("used_memory"), master.number("maxmemory"))
+        for master in round_.masters
+    )
+    known = (memory for memory in readings if memory.used)
+    return max(
+        known,
+        key=lambda memory: (memory.limit and memory.used / memory.limit, memory.used),
+        default=None,
+    )
+
+
+class History:
+    """The file `history.db`. Each call has a connection of its own, so any thread may read.
+
+    Args:
+        path: The file.
+        every: Seconds between rounds, used to recognise gaps in the data.
+
+    Raises:
+        FormatError: `format.newer`.
+        OutputError: `output.file`, here and in every method.
+    """
+
+    def __init__(self, path: Path, every: float) -> None:
+        self._path, self._every = path, every
+        try:
+            self._create()
+        except OutputError as error:
+            if type(error.__cause__) is not sqlite3.DatabaseError:
+                raise
+            path.replace(path.with_suffix(".damaged"))
+            self._create()
+
+    def _create(self) -> None:
+        with self._opened() as database:
+            (version,) = database.execute("PRAGMA user_version").fetchone()
+            formats.require_known(str(self._path), version)
+            database.executescript(SCHEMA)
+
+    @contextmanager
+    def _opened(self) -> Iterator[sqlite3.Connection]:
+        try:
+            with closing(sqlite3.connect(self._path, timeout=30)) as database, database:
+                yield database
+        except sqlite3.Error as error:
+            raise OutputError(
+                "output.file",
+                f"the history in {self._path} cannot be used",
+                why=str(error),
+                do="make room on its disk; if the file is damaged, delete it and restart",
+            ) from error
+
+    def record(
+        self,
+        at: float,
+        queues: Mapping[str, Figures],
+        memory: Memory | None,
+        notices: Sequence[Notice] = (),
+    ) -> None:
+        """Add a round, and delete what has become too old."""
+        kept = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MOST_QUEUES]
+        with self._opened() as database:
+            for span, step in STEPS.items():
+                start = int(at // step * step)
+                points = ((span, start, name, *figures) for name, figures in kept)
+                database.executemany(ADD_QUEUE, points)
+                if memory:
+                    database.execute(ADD_MEMORY, (span, start, *memory))
+                database.execute("DELETE FROM queues WHERE span = ? AND at < ?", (span, at - span))
+                database.execute("DELETE FROM memory WHERE span = ? AND at < ?", (span, at - span))
+            rows = ((notice.at, formats.encode(notice)) for notice in notices)
+            database.executemany("INSERT INTO notices VALUES (?, ?)", rows)
+            database.execute(
+                "DELETE FROM notices WHERE at < ? OR rowid <= (SELECT max(rowid) FROM notices) - ?",
+                (at - WEEK, MOST_NOTICES),
+            )
+
+    def queue(self, name: str, span: int, now: float) -> list[tuple[int, Figures | None]]:
+        """Return the points of a queue in a span of `STEPS`, oldest first; None begins a gap."""
+        step = STEPS[span]
+        starts = range(int((now - span) // step + 1) * step, int(now) + 1, step)
+        # Naming each start lets SQLite seek the rows, which are ordered by time for the writer.
+        query = (
+            f"SELECT * FROM queues WHERE span = ? AND name = ? AND at IN ({'?,' * len(starts)} 0)"  # noqa: S608
+        )
+        with self._opened() as database:
+            rows = database.execute(f"{query} ORDER BY at", (span, name, *starts)).fetchall()
+        return self._with_gaps([(row[1], Figures(*row[3:])) for row in rows], step)
+
+    def memory(self, span: int, now: float) -> list[tuple[int, Memory | None]]:
+        """Return the points of the server's memory, as `queue` does."""
+        query = "SELECT at, used, maximum FROM memory WHERE span = ? AND at > ? ORDER BY at"
+        with self._opened() as database:
+            rows = database.execute(query, (span, now - span)).fetchall()
+        return self._with_gaps([(at, Memory(*values)) for at, *values in rows], STEPS[span])
+
+    def finished(self, since: float) -> dict[str, tuple[int, int]]:
+        """Return each queue's completed and failed counts since a time within the last hour."""
+        query = (
+            "SELECT name, sum(completed), sum(failed) FROM queues WHERE span = ? AND at > ? "
+            "GROUP BY name HAVING sum(seconds) > 0"
+        )
+        with self._opened() as database:
+            return {row[0]: row[1:] for row in database.execute(query, (HOUR, since))}
+
+    def last_queues(self) -> set[str]:
+        """Return the queue names of the most recent hour that has data."""
+        query = (
+            "SELECT name FROM queues WHERE span = :span "
+            "AND at = (SELECT max(at) FROM queues WHERE span = :span)"
+        )
+        with self._opened() as database:
+            return {row[0] for row in database.execute(query, {"span": WEEK})}
+
+    def notices(self, since: float = 0) -> list[Notice]:
+        """Return the notices after a time, oldest first, including events that were not sent."""
+        return list(self.each_notice(since))
+
+    def each_notice(self, since: float) -> Iterator[Notice]:
+        """Yield the notices after a time, one by one. Writes block until the iteration ends."""
+        query = "SELECT notice FROM notices WHERE at > ? ORDER BY rowid"
+        with self._opened() as database:
+            yield from (formats.decode(row[0], Notice) for row in database.execute(query, (since,)))
+
+    def _with_gaps(
+        self, points: Sequence[tuple[int, _Point]], step: int
+    ) -> list[tuple[int, _Point | None]]:
+        series: list[tuple[int, _Point | None]] = []
+        for at, point in points:
+            # Rounds drift against the steps, so one step may stay empty without a round missing.
+            if series and at - series[-1][0] > step + 1.5 * self._every:
+                series.append((series[-1][0] + step, None))
+            series.append((at, point))
+        return series

@@ -1,0 +1,71 @@
+"""Checks the rules that a team has written, and knows every id that `--ignore` can name.
+
+A finding may not occur for months, so ids are validated against this list instead.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from sturdis.errors import closest
+from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.diagnosis import FORMER_IDS, OTHER, Diagnosis
+from sturdis.health.verify.checks import CHECKS
+from sturdis.health.watch import sight
+from sturdis.model import ignore
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
+from sturdis.text.redaction import without_passwords
+from sturdis.text.units import printable
+
+UNSEEN_IDS = (
+    *sight.SUBJECTS, sight.CHECKS, OTHER, "connection", "files", "queues.all", "queues.keys",
+    "queues.memory", "server",
+)  # fmt: skip
+
+LOG_ID_PREFIX = "logs."
+"""The prefix of the ids of `doctor --logs`, which a spec may also ignore."""
+
+
+def known_ids() -> set[str]:
+    """Return the ids of all findings, events and "could not be seen" notes."""
+    ids = {*CATALOG, *UNSEEN_IDS}
+    ids.update(check.id for check in CHECKS)
+    ids.update(kind.value for kind in Kind)
+    ids.update(former for names in FORMER_IDS.values() for former in names)
+    return ids | {f"{ignore.UNSEEN}{name}" for name in ids}
+
+
+def misspelled_ids(rules: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each rule of `--ignore` whose id does not exist."""
+    ids = known_ids()
+    for rule in ignore.parse(rules).rules:
+        if not (ignore.Rule(rule.id).matches(ids) or rule.id.startswith(LOG_ID_PREFIX)):
+            yield f"--ignore {printable(str(rule))} names no finding{_hint(rule.id, ids)}"
+
+
+def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterator[str]:
+    """Yield a warning for each rule of `--ignore` that names a queue the server does not have."""
+    for rule in ignore.parse(rules).rules:
+        on_queue = ignore.Rule("*", rule.queue)
+        exists = any(on_queue.matches([rule.id], queue.name, queue.prefix) for queue in queues)
+        if rule.queue and not exists:
+            hint = _hint(rule.queue, {queue.name for queue in queues})
+            yield f"--ignore {printable(str(rule))} names no queue that exists now{hint}"
+
+
+def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
+    """Return a finding if some rules do not apply: nobody reads the log of a watcher."""
+    finding = Diagnosis(
+        "watch.spec",
+        Severity.SERIOUS,
+        "some rules of watch have a mistake",
+        without_passwords("\n".join(filter(None, mistakes))),
+        "The valid entries of expect and ignore apply. What the others ask for is not checked.",
+        "correct it, and restart watch",
+    )
+    return [finding] if finding.seen else []
+
+
+def _hint(word: str, names: Collection[str]) -> str:
+    close = closest(word, sorted(names))
+    return f'; did you mean "{printable(close)}"?' if close else ""

@@ -1,0 +1,239 @@
+"""Reads job events continuously, picks the queues to sample, and adds history-based findings."""
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access import system
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.doctor.observe.routine import Focus, Glance
+from sturdis.health.verify.checks import CHECKS
+from sturdis.health.watch import reasons, rules
+from sturdis.health.watch.feed import Feed
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.tally import Record, Tally, without_ids
+from sturdis.health.watch.tracking import Tracked
+from sturdis.model import formats, replies
+from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+
+POLLS_PER_ROUND = 4
+"""How often quiet event streams are polled between two rounds."""
+
+MIN_POLL_SECONDS = 0.1
+"""The shortest interval between polls of busy streams. Bull's Pub/Sub is polled twice as often."""
+
+FORGOTTEN_SECONDS = 86_400
+"""Time after which the history of a queue that no longer exists is dropped."""
+
+MAX_ABSENT_QUEUES = 200
+
+NEED_A_SURVEY = ids_with(Trait.NEEDS_ALL_QUEUES)
+
+NEED_NO_SAMPLES = frozenset({"archive", *(check.id for check in CHECKS)})
+"""The findings that every round can detect, whichever queues it samples."""
+
+
+class Stored(Struct):
+    """The content of `activity.json`."""
+
+    format: int = formats.FIRST
+    queues: dict[str, Record] = {}
+
+
+class Observer(AbstractContextManager["Observer"]):
+    """Keeps the history of each queue of a target.
+
+    Args:
+        folder: Where `activity.json` keeps the history across restarts. A damaged one is replaced.
+        every: Seconds between rounds.
+        expectations: The user's expectations, from `--expect` and the spec.
+        warn: Called if an expectation names no queue, or the file cannot be written.
+        stays_connected: Whether the server's address is valid between rounds.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        every: float,
+        expectations: Expectations,
+        warn: Callable[[str], None],
+        *,
+        stays_connected: bool,
+    ) -> None:
+        self._every, self._expectations, self._warn = every, expectations, warn
+        self._path, self._stays_connected = folder / "activity.json", stays_connected
+        self._tallies = {name: Tally(record, every) for name, record in _load(self._path).items()}
+        self._feeds: dict[str, Feed] = {}
+        self._feeds_of_round: dict[str, Feed] = {}
+        self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
+        self._snapshots: Mapping[Queue, QueueSnapshot] = {}
+        self._backoff: dict[Queue, reasons.Patience] = defaultdict(reasons.Patience)
+        self._open: list[Tracked] = []
+        self._round, self._last_survey, self._began = 0, -reasons.TURN_ROUNDS, 0.0
+        self._has_checked_names = False
+        self._lock = threading.Lock()  # the masters of a Redis Cluster are sampled side by side
+        for warning in expectations.unknown_keys():
+            warn(warning)
+
+    def __exit__(self, *_error: object) -> None:
+        for feed in self._feeds.values():
+            feed.close()
+
+    def begin_round(self, findings: Iterable[Tracked]) -> bool:
+        """Start a round, and return whether it must sample every queue."""
+        self._open = [entry for entry in findings if entry.is_open]
+        self._feeds_of_round, self._began = {}, time.time()
+        self._round += 1
+        lacks_evidence = any(
+            entry.finding.is_wrong_now or not entry.notified_urgency
+            for entry in self._open
+            if entry.finding.id in NEED_A_SURVEY and not entry.finding.queue
+        )
+        if lacks_evidence or self._round - self._last_survey >= reasons.TURN_ROUNDS:
+            self._last_survey = self._round
+            return True
+        return False
+
+    def focus(self, link: Link, glance: Glance) -> Focus:
+        """Read a master's new events, and return which queues this round should sample."""
+        is_node = glance.info.get("cluster_enabled") == "1"
+        node = str(link.address) if is_node else ""
+        with self._lock:
+            feed = self._feeds.get(node) or self._feeds.setdefault(node, Feed(is_node=is_node))
+            self._feeds_of_round[str(link.address)] = feed
+        if server_time := replies.number(glance.info, "server_time_usec"):
+            feed.clock_offset = server_time / 1e6 - glance.at
+        feed.address = link.address if self._stays_connected else None
+        try:
+            self._read(link, feed, glance)
+        except RefusedError as error:
+            feed.refusal = str(error)
+        if feed.refusal:
+            return Focus({snapshot.queue for snapshot in glance.queues})
+        previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
+        self._infos[node] = glance.at, glance.info
+        findings = (entry.finding for entry in self._open)
+        with_findings = {finding.place for finding in findings if finding.id not in NEED_NO_SAMPLES}
+        clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
+        chosen = {
+            snapshot.queue
+            for snapshot in glance.queues
+            if self._needs_sampling(snapshot, feed, clients) or str(snapshot.queue) in with_findings
+        }
+        is_strained = reasons.is_strained(previous_info, glance.info, glance.at - previous_at)
+        return Focus(chosen, "" in with_findings or is_strained)
+
+    def _read(self, link: Link, feed: Feed, glance: Glance) -> None:
+        def tally_of(queue: Queue, first_event: float | None) -> Tally:
+            if str(queue) not in self._tallies:
+                record = Record.begin(first_event or feed.now, feed.now)
+                self._tallies[str(queue)] = Tally(record, self._every)
+            tally = self._tallies[str(queue)]
+            tally.begin_round(self._began + feed.clock_offset)
+            for name in self._expectations.of(queue).runs_every.keys() - {ANY_NAME}:
+                runs = tally.record.names.get(without_ids(name))
+                last = runs.last_completed if runs else None
+                tally.record.last_completed.setdefault(without_ids(name), last or 0)
+            return tally
+
+        feed.follow(link, glance.queues, tally_of, lambda queue: str(queue) in self._tallies)
+        feed.read(link)
+
+    def _needs_sampling(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
+        queue, now = snapshot.queue, feed.now
+        tally, expected = feed.tallies[queue], self._expectations.of(queue)
+        hints = [*reasons.hints(snapshot, self._snapshots.get(queue), tally, now)]
+        is_due = self._backoff[queue].is_due(hints, self._round)
+        # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
+        has_workers = isinstance(clients.clients, Unseen) or bool(clients.named_for(queue))
+        return is_due or reasons.is_troubled(
+            snapshot, tally, expected, now, has_workers=has_workers
+        )
+
+    def catch_up(self, link: Link) -> None:
+        """Read the events that a master has written while it was sampled."""
+        feed = self._feeds_of_round.get(str(link.address))
+        if feed and not feed.refusal:
+            feed.read(link)
+
+    def wait(self, stop: threading.Event, until: float) -> None:
+        """Follow the events until a time of the monotonic clock, or until `stop` is set."""
+        last_read = time.monotonic()
+        while not stop.is_set() and (remaining := until - time.monotonic()) > 0:
+            feeds = [feed for feed in self._feeds.values() if feed.address]
+            pauses = (feed.seconds_to_overflow / POLLS_PER_ROUND for feed in feeds)
+            pause = max(MIN_POLL_SECONDS, min([max(2.0, self._every / POLLS_PER_ROUND), *pauses]))
+            step = MIN_POLL_SECONDS / 2 if any(feed.has_channels for feed in feeds) else pause
+            system.wait(stop, min(remaining, step))
+            now = time.monotonic()
+            is_due = now - last_read >= pause and until - now > pause / 2
+            for feed in feeds:
+                feed.read_between_rounds(only_channels=not is_due)
+            last_read = now if is_due else last_read
+
+    def judge(self, round_: Round, commands: Commands) -> Round:
+        """Return the round with each queue's job statistics and history-based findings added."""
+        tallies: dict[str, tuple[Tally, float]] = {}
+        unseen = [*round_.diagnoses.unseen]
+        for feed in self._feeds_of_round.values():
+            if feed.refusal:
+                unseen.append(Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",)))
+            tallies |= {str(queue): (tally, feed.now) for queue, tally in feed.tallies.items()}
+        notified = (entry.finding for entry in self._open if entry.notified_urgency)
+        round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unseen)))
+        round_ = rules.judge_round(round_, tallies, notified, self._expectations, commands)
+        self._end_round(round_)
+        return round_
+
+    def _end_round(self, round_: Round) -> None:
+        self._snapshots = {samples.queue: samples.after for samples in round_.queues.values()}
+        if not round_.has_all_queues:
+            return self._save() if round_.masters else None
+        if not self._has_checked_names:
+            self._has_checked_names = True
+            for warning in self._expectations.unknown_queues(self._snapshots):
+                self._warn(warning)
+        for node, feed in [*self._feeds.items()]:
+            if feed not in self._feeds_of_round.values():
+                self._feeds.pop(node).close()
+        for queue in self._backoff.keys() - self._snapshots.keys():
+            del self._backoff[queue]
+        absent = [name for name in self._tallies if name not in round_.queues]
+        absent.sort(key=lambda name: -self._tallies[name].record.last_round)
+        for rank, name in enumerate(absent):
+            age = round_.at - self._tallies[name].record.last_round
+            if rank >= MAX_ABSENT_QUEUES or age > FORGOTTEN_SECONDS:
+                del self._tallies[name]
+        return self._save()
+
+    def _save(self) -> None:
+        stored = Stored(queues={name: tally.record for name, tally in self._tallies.items()})
+        temporary = self._path.with_suffix(".new")
+        try:
+            temporary.write_bytes(formats.encode(stored))
+            temporary.replace(self._path)
+        except OSError as error:
+            self._warn(f"{self._path} could not be written: {error.strerror or error}")
+
+
+def _load(path: Path) -> dict[str, Record]:
+    try:
+        content = path.read_bytes()
+        formats.require_readable(str(path), content)
+        return formats.decode(content, Stored).queues
+    except (OSError, ValueError):  # the history is learned again
+        return {}

@@ -1,0 +1,147 @@
+"""Charts on one time axis. Shapes stretch with the page; text and lines keep their size."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from itertools import pairwise
+from typing import NamedTuple
+
+from sturdis.health.watch.history import DAY, HOUR, STEPS, WEEK
+from sturdis.text import pages
+
+WIDTH = 1000
+"""Units of the time axis."""
+
+TICKS = {HOUR: 600, DAY: 3 * HOUR, WEEK: DAY}
+"""Seconds between the labels of each span."""
+
+LANE, BAR = 28, 5
+"""The height in pixels of a timeline lane including its name, and of its bar."""
+
+Points = Sequence[tuple[float, float | None]]
+"""Pairs of time and value. Each value holds until the next; None means no data."""
+
+
+class Mark(NamedTuple):
+    """A finding, an event or a restorable range on the time axis."""
+
+    kind: str
+    """Its CSS classes."""
+    begin: float
+    end: float
+    what: str
+    place: str = ""
+
+
+class Axis(NamedTuple):
+    """The time range that all charts of a page share."""
+
+    now: float
+    span: int
+    every: float
+    """Seconds between rounds."""
+
+    def x(self, at: float) -> float:
+        """Return the coordinate of a time."""
+        return min(max(round(WIDTH - WIDTH * (self.now - at) / self.span), 0), WIDTH)
+
+    @property
+    def ticks(self) -> range:
+        """The times that are labelled."""
+        step = TICKS[self.span]
+        return range(int((self.now - self.span) // step + 1) * step, int(self.now), step)
+
+
+def when(at: float) -> str:
+    """Format a Unix time as a date and time in UTC."""
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
+
+
+def chart(
+    axis: Axis,
+    points: Points,
+    marks: Sequence[Mark],
+    label: str,
+    height: int,
+    *,
+    limit: Points = (),
+) -> str:
+    """Return a chart from zero to its highest value, with its gaps and marks shaded."""
+    top = max((value or 0 for _at, value in (*points, *limit)), default=0) or 1
+
+    def y(value: float) -> float:
+        # Rounding to half pixels keeps the SVG small.
+        return height - 1 - round(2 * (height - 4) * value / top) / 2
+
+    steps = _steps(axis, points, y)
+    gaps = ((left, right) for left, right, value in steps if value is None)
+    shapes = [pages.band("gap", left, right, 0, height, title="no data") for left, right in gaps]
+    shapes += pages.curve("limit", _steps(axis, limit, y))
+    shapes += pages.curve("value", steps, height)
+    shapes += _bands(axis, marks, "", 0, height)
+    return _svg(label, height, _stretched(axis, height, shapes))
+
+
+def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[pages.Step]:
+    """Convert points into horizontal segments, merging neighbours of equal height."""
+    if not points:
+        return []
+    last_end = points[-1][0] + STEPS[axis.span]
+    if axis.now - last_end > 1.5 * axis.every:  # rounds are missing at the end
+        points = [*points, (last_end, None)]
+    if points[0][0] - (axis.now - axis.span) > STEPS[axis.span] + 1.5 * axis.every:
+        points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
+    steps: list[pages.Step] = []
+    # The newest point gets a minimum width, so that it stays visible.
+    edges = [*(min(axis.x(at), WIDTH - 2) for at, _value in points), WIDTH]
+    for (_at, value), (left, right) in zip(points, pairwise(edges), strict=True):
+        height = None if value is None else y(value)
+        is_joined = steps and steps[-1][2] == height
+        steps.append((steps.pop()[0] if is_joined else left, right, height))
+    return steps
+
+
+def timeline(axis: Axis, lanes: Mapping[str, Sequence[Mark]]) -> str:
+    """Return a named lane for each kind of mark."""
+    shapes, names = [], []
+    for number, (name, marks) in enumerate(lanes.items(), 1):
+        top = number * LANE - BAR - 3
+        shapes.append(pages.band("track", 0, WIDTH, top, BAR, title=name))
+        shapes += _bands(axis, marks, " lane", top, BAR)
+        names.append(f'<text class="name" y="{top - 5}">{pages.text(name)}</text>')
+    height = LANE * len(lanes) + 4
+    return _svg("Findings and events", height, _stretched(axis, height, shapes) + "".join(names))
+
+
+def labels(axis: Axis) -> str:
+    """Return the labels of the time axis."""
+    form = "%a %d" if axis.span == WEEK else "%H:%M"
+    texts = (
+        f'<text class="{"odd" if number % 2 else "even"}" x="{100 * axis.x(at) / WIDTH:g}%" y="13" '
+        f'text-anchor="middle">{datetime.fromtimestamp(at, UTC):{form}}</text>'
+        for number, at in enumerate(axis.ticks)
+        if 0.04 * WIDTH < axis.x(at) < 0.96 * WIDTH  # the others would be cut off
+    )
+    return _svg("Time in UTC", 18, "".join(texts))
+
+
+def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) -> Iterable[str]:
+    """Yield an SVG rectangle for each mark, but only one for marks that coincide."""
+    by_position = {
+        (min(axis.x(mark.begin), WIDTH - 2), axis.x(mark.end), mark.kind): mark for mark in marks
+    }
+    for (left, right, _kind), mark in by_position.items():
+        times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
+        title = ": ".join(filter(None, (mark.place, mark.what, times)))
+        yield pages.band(mark.kind + kind, left, right, top, height, title=title)
+
+
+def _stretched(axis: Axis, height: int, shapes: Iterable[str]) -> str:
+    box = f'viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none"'
+    ticks = map(axis.x, axis.ticks)
+    grid = (f'<line class="grid" x1="{x}" x2="{x}" y2="{height}"/>' for x in ticks)
+    base = f'<line class="axis" x2="{WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
+    return "".join((f"<svg {box}>", *grid, base, *shapes, "</svg>"))
+
+
+def _svg(label: str, height: int, inner: str) -> str:
+    return f'<svg height="{height}" role="img" aria-label="{pages.text(label)}">{inner}</svg>'

@@ -1,0 +1,88 @@
+"""The tables of the page: job names and schedulers, those in trouble first."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
+from sturdis.health.watch.page.charts import when
+from sturdis.text.pages import text
+from sturdis.text.units import lasting, shortened
+
+LATE_SECONDS = 60
+"""How long a run may be overdue before it is marked."""
+
+UNKNOWN = '<span class="dim">unknown</span>'
+
+QueueLink = Callable[[str], str]
+"""Returns the markup for the name of a queue."""
+
+
+def names(
+    activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None
+) -> list[str]:
+    """Return the HTML table of job names; empty if no job was counted."""
+    entries = [
+        (queue, name, jobs)
+        for queue, counts in activity.items()
+        for name, jobs in counts.names.items()
+    ]
+    entries.sort(key=lambda entry: (not entry[2].is_failing, -entry[2].completed - entry[2].failed))
+    rows = []
+    for queue, name, jobs in entries[:max_rows]:
+        title = "(name not known)" if name == UNNAMED else shortened(name)
+        cells = _first_cells(title, link(queue), "failing" if jobs.is_failing else "", jobs)
+        rows.append((*cells, _span(jobs.wait), _span(jobs.duration)))
+    return [*_table(("job name", "done", "failed", "usual wait", "usual run"), rows, len(entries))]
+
+
+def schedulers(
+    activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None, now: float
+) -> list[str]:
+    """Return the HTML table of schedulers; empty if there are none."""
+    entries = [(queue, entry) for queue, counts in activity.items() for entry in counts.schedulers]
+    entries.sort(key=lambda entry: (not _trouble(entry[1], now), entry[1].next_run or 0))
+    rows = []
+    for queue, scheduler in entries[:max_rows]:
+        cells = _first_cells(scheduler.title, link(queue), _trouble(scheduler, now), scheduler.jobs)
+        last = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
+        upcoming = _time(scheduler.next_run, now) if scheduler.next_run else "none"
+        if scheduler.next_run and 0 <= now - scheduler.next_run <= LATE_SECONDS:
+            upcoming = "now"
+        rows.append((*cells, last, upcoming))
+    return [*_table(("scheduler", "done", "failed", "last run", "next run"), rows, len(entries))]
+
+
+def _trouble(scheduler: SchedulerFigures, now: float) -> str:
+    if scheduler.next_run is None:
+        return "gone"
+    if scheduler.jobs.is_failing:
+        return "failing"
+    return "late" if now - scheduler.next_run > LATE_SECONDS else ""
+
+
+def _first_cells(title: str, queue: str, trouble: str, jobs: JobFigures) -> tuple[str, str, str]:
+    tag = f' <span class="tag serious">{trouble}</span>' if trouble else ""
+    return f"{text(title)}{tag} <small>{queue}</small>", f"{jobs.completed:,}", f"{jobs.failed:,}"
+
+
+def _span(seconds: float | None) -> str:
+    if seconds is None:
+        return UNKNOWN
+    return f"{1000 * max(0, seconds):.0f} ms" if seconds < 1 else lasting(seconds)
+
+
+def _time(at: float, now: float) -> str:
+    distance = lasting(abs(now - at))
+    relative = f"in {distance}" if at > now else f"{distance} ago"
+    return f'<span title="{when(at)} UTC">{relative}</span>'
+
+
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:
+    if not rows:
+        return
+    yield '<table class="jobs">'
+    for tag, (subject, *figures) in (("th", head), *(("td", row) for row in rows)):
+        cells = "".join(f'<{tag} class="n">{figure}</{tag}>' for figure in figures)
+        yield f"<tr><{tag}>{subject}</{tag}>{cells}</tr>"
+    yield "</table>"
+    if total > len(rows):
+        yield f'<p class="dim">{total - len(rows):,} more are on the pages of their queues.</p>'

@@ -1,0 +1,103 @@
+"""The metrics of a watcher. They come from its last round, so a scrape costs the server nothing."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from sturdis.access.metrics import archive, server
+from sturdis.access.metrics import samples as exporter
+from sturdis.access.metrics.samples import (
+    DEAD_SCHEDULERS,
+    QUEUE,
+    RECENT,
+    STUCK_PARENTS,
+    Metric,
+    Sample,
+)
+from sturdis.errors import OutputError
+from sturdis.health.watch.history import History
+from sturdis.health.watch.run import View
+from sturdis.model.bullmq.queues import RECENT_SECONDS, unfinished
+
+FINDING = Metric(
+    "sturdis_finding",
+    "gauge",
+    "1 for each finding that is open and not accepted.",
+    ("id", "severity", *QUEUE, "db", "node"),
+)
+LAST_ROUND = Metric(
+    "sturdis_watch_last_round_timestamp_seconds", "gauge", "When the last round ended; 0: none has."
+)
+WORKERS = Metric("bullmq_workers", "gauge", "Connected workers; absent if not visible.", QUEUE)
+
+# These keep the exporter's names, so that the same alerts work, but are measured differently.
+FINISHED = replace(RECENT, help="Jobs that were seen to finish within the last 10 minutes.")
+PARENTS = replace(
+    STUCK_PARENTS, help="Parents that no child will release, in a sample; absent if not examined."
+)
+SCHEDULERS = replace(
+    DEAD_SCHEDULERS, help="Schedulers without a next job, in a sample; absent if not examined."
+)
+ARCHIVE_HEALTHY = replace(
+    archive.ARCHIVE_HEALTHY, help="1 if doctor finds no problem of the archive; absent if not read."
+)
+
+
+def samples(view: View, history: History) -> Iterator[Sample]:
+    """Yield the Prometheus samples of the last round."""
+    yield LAST_ROUND(view.at or 0)
+    if view.at is None:
+        return
+    # Series must be unique, but two findings may have the same labels.
+    series = []
+    for finding in view.findings:
+        db = "" if finding.db is None else str(finding.db)
+        location = finding.prefix or "", finding.queue, db, finding.node
+        series.append(FINDING(1, finding.id, finding.severity.value, *location))
+    yield from dict.fromkeys(series)
+    if (info := view.gauges.info) is not None:
+        yield from server.samples(info, databases=1)  # the `databases` setting is unknown
+    elif view.gauges.is_up is not None:
+        yield server.UP(int(view.gauges.is_up))
+    yield from _of_archive(view)
+    yield from _of_queues(view, history, view.at)
+
+
+def _of_archive(view: View) -> Iterator[Sample]:
+    if (stored := view.archive) is None:
+        return
+    if (has_problem := view.gauges.has_archive_problem) is not None:
+        yield ARCHIVE_HEALTHY(int(not has_problem))
+    ends = (*(chain.end_ms for chain in stored.chains if not chain.problems), *stored.exports)
+    if ends:
+        yield archive.ARCHIVE_STORED(max(ends) / 1000)
+    if stored.proof and not stored.proof.differences:
+        yield archive.ARCHIVE_PROVEN(stored.proof.time_ms / 1000)
+
+
+def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
+    # Queue metrics have no `db` label. If a name is in several databases, the target's wins.
+    own_last = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
+    unique = {snapshot.queue.base: snapshot for snapshot in own_last}.values()
+    busiest = sorted(unique, key=lambda snapshot: -unfinished(snapshot.counts))
+    served = busiest[: exporter.MOST_QUEUES]
+    try:
+        finished = history.finished(at - RECENT_SECONDS)
+    except OutputError:  # the watcher warns of it
+        finished = {}
+    for snapshot in sorted(served, key=lambda snapshot: snapshot.queue.base):
+        name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)
+        yield from exporter.state_samples(snapshot, int(1000 * at))
+        if counts := finished.get(name):
+            yield FINISHED(counts[0], *labels, "completed")
+            yield FINISHED(counts[1], *labels, "failed")
+        if (parents := view.gauges.stuck_parents.get(snapshot.queue)) is not None:
+            yield PARENTS(parents, *labels)
+        if (schedulers := view.gauges.dead_schedulers.get(snapshot.queue)) is not None:
+            yield SCHEDULERS(schedulers, *labels)
+        if (workers := view.queues[name].workers) is not None:
+            yield WORKERS(workers, *labels)
+    if coverage := view.coverage:
+        unsearched = max(0, coverage.keys - coverage.keys_searched)
+        yield exporter.LEFT_OUT(len(view.snapshots) - len(served) + coverage.unread)
+        yield exporter.SEARCHED(int(not unsearched and not coverage.lacks_nodes))
+        yield exporter.UNSEARCHED(unsearched)

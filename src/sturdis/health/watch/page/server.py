@@ -1,0 +1,132 @@
+"""Serves the page and the metrics of a watcher."""
+
+import base64
+import hmac
+import ipaddress
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from email.message import Message
+from http import HTTPStatus
+from typing import Self
+from urllib.parse import parse_qsl
+
+from sturdis.access.local import ports
+from sturdis.access.metrics.http import MetricsServer, Response, is_local
+from sturdis.errors import UsageError
+from sturdis.health.watch.page import content, metrics
+from sturdis.health.watch.page.style import POLICY
+from sturdis.health.watch.run import Watcher
+
+PASSWORD_VARIABLE = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
+
+PAGE_HEADERS = {
+    "Content-Type": "text/html; charset=utf-8",
+    "Content-Security-Policy": f"{POLICY}; frame-ancestors 'none'",
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "no-referrer",
+}
+
+
+class Page(AbstractContextManager["Page"]):
+    """The page's HTTP server. It binds when constructed, and serves inside the `with` block.
+
+    Args:
+        watcher: The source of the data. A request never causes a command to Redis.
+        host: A name or an address of this machine.
+        port: 0 takes a free one.
+        password: For HTTP Basic, with any user name.
+
+    Raises:
+        UsageError: `usage`: the host is not loopback, and there is no password.
+        SturdisError: The port cannot be listened on.
+    """
+
+    def __init__(self, watcher: Watcher, host: str, port: int, password: str | None = None) -> None:
+        host = host.strip("[]")
+        listener = _listen(host, port, has_password=bool(password))
+        self._server = _Server(listener, watcher, password)
+        shown = f"[{host}]" if ":" in host else host
+        self.url = f"http://{shown}:{listener.getsockname()[1]}/"
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._server.serve_forever, args=(0.2,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._server.shutdown()
+        self._server.server_close()
+
+
+def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
+    try:
+        # IPv4 first: that is where clients look for `localhost`.
+        family, *_, address = min(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        if has_password or ipaddress.ip_address(address[0]).is_loopback:
+            return socket.create_server(address, family=family)
+    except (socket.gaierror, UnicodeError) as error:
+        raise UsageError(
+            "usage",
+            f"{host} is not a name or an address of this machine",
+            why=str(error),
+            do=f"use --listen 127.0.0.1:{port}",
+        ) from error
+    except OSError as error:
+        raise ports.refusal(port, error, option="--listen", address=host) from error
+    raise UsageError(
+        "usage",
+        f"the page needs a password to listen on {host}",
+        why="other machines could read it",
+        do=f"set {PASSWORD_VARIABLE}, or use --listen 127.0.0.1:{port}",
+    )
+
+
+class _Server(MetricsServer):
+    request_queue_size = 64
+    open_paths = ("/healthz",)
+
+    def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
+        super().__init__(listener, lambda: metrics.samples(watcher.view, watcher.history))
+        self._watcher, self._password = watcher, password
+        # One thread renders all answers, since each thread would keep the memory that it has used.
+        self._renderer = ThreadPoolExecutor(1)
+
+    def server_close(self) -> None:
+        super().server_close()
+        self._renderer.shutdown(cancel_futures=True)
+
+    def refusal(self, headers: Message) -> Response | None:
+        # A password defeats DNS rebinding, so the Host header is checked only without one.
+        if self._password and not _has_password(headers, self._password):
+            challenge = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
+            return Response(HTTPStatus.UNAUTHORIZED, b"the page needs its password\n", challenge)
+        if not self._password and not is_local(headers.get("Host", "")):
+            why = f"the page is at 127.0.0.1; under another name it needs {PASSWORD_VARIABLE}\n"
+            return Response(HTTPStatus.MISDIRECTED_REQUEST, why.encode())
+        return None
+
+    def respond(self, path: str, query: str, /) -> Response:
+        if path in self.open_paths:  # anybody may ask, so the answer has no data
+            is_stuck = content.is_stale(self._watcher.view, time.time())
+            status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
+            return Response(status, f"{status.phrase}\n".encode())
+        return self._renderer.submit(self._render, path, query).result()
+
+    def _render(self, path: str, query: str) -> Response:
+        if path == "/":
+            choice = content.Choice.parse(dict(parse_qsl(query)))
+            page = content.page(self._watcher.view, self._watcher.history, time.time(), choice)
+            return Response(HTTPStatus.OK, page.encode(), PAGE_HEADERS)
+        return super().respond(path, query)
+
+
+def _has_password(headers: Message, password: str) -> bool:
+    scheme, _, login = headers.get("Authorization", "").partition(" ")
+    try:
+        given = base64.b64decode(login).partition(b":")[2]
+    except ValueError:
+        return False
+    wanted = password.encode(errors="surrogateescape")
+    return scheme.lower() == "basic" and hmac.compare_digest(given, wanted)

@@ -1,0 +1,59 @@
+"""`doctor --html`: the page of one examination."""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from sturdis.errors import SturdisError
+from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.watch import backup
+from sturdis.health.watch.events import Baseline
+from sturdis.health.watch.history import History, figures_of, memory_of
+from sturdis.health.watch.page import content
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.run import EVERY, View, pinned
+from sturdis.health.watch.state import default_folder
+from sturdis.model.spec import Spec
+from sturdis.model.target import ClusterRequest, TargetRequest
+
+
+def examined(
+    examine: Callable[..., Diagnoses],
+    request: TargetRequest | ClusterRequest | None,
+    spec: Spec | None,
+    store: str | None,
+) -> tuple[Diagnoses, str]:
+    """Run doctor without the error texts of jobs; return its result, and that as a page.
+
+    The page has charts if `watch` keeps a history of the target in its default folder.
+
+    Args:
+        examine: Runs doctor with the keyword argument `routine`.
+        request: What it examines; None: a data folder.
+        spec: As for `doctor`.
+        store: As for `doctor`.
+    """
+    began, routine = time.time(), Routine(repeats=False)
+    with routine.round() as masters:
+        diagnoses = examine(routine=routine)
+    round_ = Round(began, time.time(), diagnoses, masters)
+    archive, history = None, None
+    with suppress(SturdisError, OSError):  # the findings are of use without the rest
+        if target := pinned(request, spec) if request else None:
+            if store := store or target.archive:
+                archive = backup.view(target.advice(store), target.key_files, round_.at)
+            path = default_folder(target.name) / "history.db"
+            history = History(path, EVERY) if path.is_file() else None
+    view = View(
+        diagnoses.target,
+        EVERY,
+        round_.at,
+        findings=diagnoses.found,
+        unseen=[unseen.reason for unseen in diagnoses.unseen],
+        queues=figures_of(round_, Baseline()),
+        counts={name: queue.after.counts for name, queue in round_.queues.items()},
+        memory=memory_of(round_),
+        archive=archive,
+    )
+    return diagnoses, content.page(view, history, round_.at)

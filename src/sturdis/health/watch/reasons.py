@@ -1,0 +1,118 @@
+"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds."""
+
+from collections.abc import Iterator, Mapping
+
+from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
+from sturdis.health.doctor.judge.jobs import CHURN, REFUSED_WRITES
+from sturdis.health.doctor.judge.trends import OVERLONG_SECONDS
+from sturdis.health.watch.tally import Tally
+from sturdis.model import replies
+from sturdis.model.bullmq.expectations import Expectation
+from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
+
+TURN_ROUNDS = 120
+"""Every queue is sampled at least once in this many rounds."""
+
+LONGEST_PAUSE = 1_024
+"""The most rounds between two samples for the same weak sign."""
+
+BUSY_SHARE = 0.3
+"""CPU use, as a fraction of one core, above which the server's load is sampled."""
+
+ODD_EVENTS = ("deduplicated", "duplicated", "stalled")
+ODD_STATES = ("delayed", "prioritized", "waiting-children")
+"""What a healthy queue may have in every round, but that can be the sign of a problem."""
+
+
+def is_troubled(
+    queue: QueueSnapshot, tally: Tally, expected: Expectation, now: float, *, has_workers: bool
+) -> bool:
+    """Return whether a queue has a symptom that justifies sampling it in every round."""
+    record = tally.record
+    if queue.waiting or queue.counts.get("paused"):
+        if expected.accepted_wait is not None and tally.wait(queue, now) > expected.accepted_wait:
+            return True
+        stands = now - record.waits.last_fetch >= SETTLE_SECONDS and not queue.is_limited
+        if queue.is_paused or (stands if has_workers else expected.workers == "always"):
+            return True
+    if queue.counts.get("active") and not has_workers:
+        return True
+    if record.is_fruitless(now, tally.every) and tally.kinds["active"]:
+        return True
+    is_failing = any(runs.failing or runs.is_suspect for runs in record.all_runs())
+    return is_failing or record.keeps_stalling(now)
+
+
+def hints(
+    queue: QueueSnapshot, before: QueueSnapshot | None, tally: Tally, now: float
+) -> Iterator[str]:
+    """Yield weak signs of trouble, for which a queue is sampled with exponential backoff."""
+    if before is None:
+        yield "new"
+    else:
+        gone = unfinished(before.counts) - unfinished(queue.counts) - tally.settled
+        if gone > 0 or queue.counter < before.counter:
+            yield "fewer jobs"
+        if queue.counts != before.counts and not tally.kinds and tally.was_idle:
+            yield "changed without an event"
+        if queue.release != before.release:
+            yield "another release"
+    if not tally.is_complete:
+        yield "missed events"
+    yield from (kind for kind in ODD_EVENTS if tally.kinds[kind])
+    if tally.record.is_fruitless(now, tally.every):
+        yield "fruitless"
+    started = tally.earliest_start(queue.counts.get("active", 0))
+    if queue.counts.get("active") and now - (started or 0) >= OVERLONG_SECONDS:
+        yield "long job"
+    yield from (state for state in ODD_STATES if queue.counts.get(state))
+    for member, schedule in tally.record.schedules.items():
+        if not schedule.is_gone and now - schedule.next_run >= SETTLE_SECONDS:
+            yield f"late {member}"
+
+
+class Patience:
+    """Exponential backoff for sampling a queue that keeps showing the same weak sign."""
+
+    def __init__(self) -> None:
+        self._due: dict[str, tuple[int, int]] = {}
+        """For each hint: the next round in which it counts, and the current backoff in rounds."""
+
+    def is_due(self, current: list[str], round_number: int) -> bool:
+        """Return whether to sample the queue: the backoff of a `current` weak sign has run out."""
+        self._due = {
+            hint: (due, pause)
+            for hint, (due, pause) in self._due.items()
+            if round_number < due + TURN_ROUNDS
+        }
+        if not any(round_number >= self._due.get(hint, (0, 0))[0] for hint in current):
+            return False
+        for hint in current:
+            pause = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
+            self._due[hint] = round_number + pause, pause
+        return True
+
+
+def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
+    """Return whether two readings of INFO give a reason to sample the server over time."""
+    interval = ServerActivity(seconds, before, after)
+    refused = any(
+        replies.errors(after, word) > replies.errors(before, word) for word in REFUSED_WRITES
+    )
+    scripts_before, scripts_after = interval.script_errors
+    return (
+        refused
+        or scripts_after > scripts_before
+        or interval.risen("aof_delayed_fsync") > 0
+        or interval.risen("rejected_connections") > 0
+        or replies.calls(after, "keys") > replies.calls(before, "keys")
+        or interval.risen("total_connections_received") > CHURN * max(2.0, seconds)
+        or _processor_seconds(after) - _processor_seconds(before) > BUSY_SHARE * max(1.0, seconds)
+    )
+
+
+def _processor_seconds(info: Mapping[str, str]) -> float:
+    try:
+        return float(info["used_cpu_sys"]) + float(info["used_cpu_user"])
+    except (KeyError, ValueError):
+        return 0.0

@@ -1,0 +1,142 @@
+"""The observations of one round of `watch`, and its blind spots.
+
+A blind spot is something that the round could not read, or only sampled, so that a problem there
+may have been missed.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+
+from msgspec import Struct
+
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
+from sturdis.health.doctor.judge.refusals import STOPS_WRITES
+from sturdis.health.watch.activity import QueueActivity
+from sturdis.model.facts import Unseen
+
+UNREACHABLE = "server.unreachable"
+
+NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
+
+NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
+
+LONG_LIST = 2_000
+"""The list length from which a round reads only a sample: one page of `jobs.lists`."""
+
+SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
+
+SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
+"""The blind spots that come from sampling, and that a check of all keys removes."""
+
+
+class Round(Struct, frozen=True, dict=True):
+    """The result of one run of doctor."""
+
+    began: float
+    at: float
+    """When the round ended. This and `began` are Unix seconds."""
+    diagnoses: Diagnoses
+    masters: Sequence[ServerActivity] = ()
+    """The samples of the masters that answered."""
+    activity: Mapping[str, QueueActivity] = {}
+    """The job statistics of each queue, with the same keys as `queues`."""
+    lapsed: frozenset[tuple[str, str]] = frozenset()
+    """The symptom and queue of each finding that expired with age, without being fixed."""
+    certain: frozenset[tuple[str, str]] = frozenset()
+    """The symptom and queue of each finding that needs no second round to confirm it."""
+    unusual: Sequence[Diagnosis] = ()
+    """The findings that belong into the digest."""
+
+    @cached_property
+    def queues(self) -> Mapping[str, QueueSamples]:
+        """The queues that were read, keyed like `Diagnosis.place`."""
+        return {queue.name: queue for master in self.masters for queue in master.seen_queues}
+
+    def workers_of(self, queue: QueueSamples) -> Sequence[Client]:
+        """Return the connections of a queue's workers, on the master that has the most."""
+        return max((master.workers_of(queue.queue) for master in self.masters), key=len, default=())
+
+    def sees_workers(self, queue: QueueSamples) -> bool:
+        """Return whether `workers_of` has all workers of a queue."""
+        for master in self.masters:
+            if isinstance(master.clients, Unseen) or master.after.get("role") == "slave":
+                return False
+        has_nameless = any(master.nameless_workers for master in self.masters)
+        return bool(self.workers_of(queue)) or not has_nameless
+
+    @cached_property
+    def has_all_queues(self) -> bool:
+        """Whether `queues` is complete, so that a queue missing from it does not exist."""
+        coverage = self.diagnoses.coverage
+        is_read = all(not isinstance(master.queues, Unseen) for master in self.masters)
+        return bool(self.masters) and is_read and coverage is not None and coverage.is_complete
+
+    @cached_property
+    def _blind_spots(self) -> frozenset[str]:
+        unseen = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
+        # Numbers are masked, so that the same reason compares equal across rounds.
+        spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unseen}
+        if any(master.after.get("role") == "slave" for master in self.masters):
+            spots.add("a replica has no workers")
+        return frozenset(spots)
+
+    @cached_property
+    def is_stopped(self) -> bool:
+        """Whether the server refuses writes, so that no queue can move."""
+        return any(finding.id in STOPS_WRITES for finding in self.diagnoses.found)
+
+    @cached_property
+    def has_all_keys(self) -> bool:
+        """Whether the consistency of every key was checked."""
+        return all(
+            isinstance(master.check, KeyCheck) and not master.check.gaps for master in self.masters
+        )
+
+    def blind_spots(self, finding: Diagnosis) -> frozenset[str]:
+        """Return the reasons why this round could have missed a finding."""
+        spots = set(self._blind_spots)
+        if not finding.id.startswith("archive"):
+            spots = {spot for spot in spots if not spot.startswith("the archive")}
+        if not self.masters:
+            spots.add("no server was sampled")
+        return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
+
+    def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
+        """Return the blind spots despite which this round detected `finding`."""
+        # Key sampling is the exception: the next sample has other keys, and may miss it.
+        return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
+
+    def _spots_of_queue(self, finding: Diagnosis) -> set[str]:
+        spots = set()
+        # While writes are refused, doctor reports only that, and not its symptoms in queues.
+        if self.is_stopped:
+            spots.add("writes are refused")
+        if (finding.kind or finding.id in NEED_ALL_KEYS) and not self.has_all_keys:
+            spots.add(SOME_KEYS)
+        if queue := self.queues.get(finding.place):
+            if queue.after.is_paused:
+                spots.add("the queue is paused")
+            if queue.history is None and any(queue.after.counts.values()):
+                spots.add("its jobs were not read")
+            most = max(queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active"))
+            if finding.id in NEED_WHOLE_LISTS and most >= LONG_LIST and not self.has_all_keys:
+                spots.add(SOME_JOBS)
+        elif not self.has_all_queues:
+            spots.add("the queue was not read")
+        return spots
+
+    def rules_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
+        """Return whether a finding's absence from this round means that it has ended.
+
+        Args:
+            finding: The finding as it was last detected.
+            known_spots: The blind spots despite which it was detected then.
+        """
+        if finding.id == UNREACHABLE:
+            return True
+        if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
+            return True
+        return self.blind_spots(finding) <= known_spots

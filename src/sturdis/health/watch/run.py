@@ -1,0 +1,444 @@
+"""`sturdis watch`: examine a target in rounds, and notify of what has changed."""
+
+import gc
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import dataclass, field
+from dataclasses import replace as replace_fields
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.reach.server import enter, locate
+from sturdis.access.redis.bounded import BoundedSocket
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.keys import in_advice
+from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept
+from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.run import doctor
+from sturdis.health.watch import backup, counters, digest, events, ids, sight, tracking
+from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.backup import ArchiveView
+from sturdis.health.watch.delivery import Destination, Webhook
+from sturdis.health.watch.dispatch import Deployment, Dispatcher
+from sturdis.health.watch.gauges import Gauges, gauges_of
+from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
+from sturdis.health.watch.notices import Notice, is_alarm, urgency
+from sturdis.health.watch.observer import Observer
+from sturdis.health.watch.rounds import UNREACHABLE, Round
+from sturdis.health.watch.state import State, StateFolder, default_folder
+from sturdis.model import ignore, providers
+from sturdis.model.bullmq import expectations
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import QueueSnapshot
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from sturdis.model.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.text.invocation import sturdis
+from sturdis.text.redaction import without_passwords
+
+EVERY, EVERY_IF_BILLED = 60.0, 900.0
+"""Default seconds between rounds, and the default for providers that bill each command."""
+
+EVENTS_KEPT = 100
+
+SAME_LOSS_ROUNDS = 10
+"""For this many rounds after a loss event, the archiver's report of it is not sent as well."""
+
+FULL_CHECK_PAUSE, FUTILE_CHECK_PAUSE = 30, 360
+"""Minimum rounds between checks of all keys: after a complete one, and after a timeout."""
+
+ARCHIVE_SECONDS = 600
+"""How long the archive's summary is cached. Any notice refreshes it."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The options of `watch`."""
+
+    every: float | None = None
+    """Seconds between the starts of rounds; None: `EVERY`, or `EVERY_IF_BILLED`."""
+    notify: Sequence[str] = field(default=(), repr=False)
+    heartbeat: str | None = field(default=None, repr=False)
+    state: Path | None = None
+    """The state folder; None uses one for this target in the user's state directory."""
+    archive: str | None = None
+    """The backup's store; None uses that of the running `up`, if it has one."""
+    ignore: Sequence[str] = ()
+    repeat: float = 4 * 3600.0
+    """Seconds between reminders of a critical finding."""
+    error_texts: bool = False
+    name: str = ""
+    """The target's name in the state and in JSON; if empty, its address."""
+    deployment: Deployment = field(default_factory=Deployment)
+    expect: Sequence[str] = ()
+    """What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects."""
+    spec_error: str = ""
+    """What is wrong with the file that `expect` and `ignore` were taken from."""
+
+    def heartbeat_hook(self) -> Webhook | None:
+        """Return where the heartbeat goes; errors as for `destinations`."""
+        return Webhook(self.heartbeat, "the heartbeat URL") if self.heartbeat else None
+
+    def destinations(self) -> list[Destination]:
+        """Return where messages go.
+
+        Raises:
+            UsageError: `usage`: a URL is invalid.
+        """
+        urls = enumerate(dict.fromkeys(self.notify), 1)
+        return [Destination(url, f"notification URL {number}") for number, url in urls]
+
+
+class View(Struct, frozen=True):
+    """The watcher's results after a round. It is immutable, so any thread may read it."""
+
+    target: str
+    every: float
+    at: float | None = None
+    """When the round ended; None until the first one has."""
+    findings: Sequence[Diagnosis] = ()
+    """The open findings, worst first: this round's, and notified ones not yet resolved."""
+    unconfirmed: frozenset[Diagnosis] = frozenset()
+    """The open findings that this round did not detect."""
+    unseen: Sequence[str] = ()
+    queues: Mapping[str, Figures] = {}
+    """The metrics of each queue; empty while the server is unreachable."""
+    counts: Mapping[str, Mapping[str, int]] = {}
+    """The jobs of each queue by state."""
+    snapshots: Sequence[QueueSnapshot] = ()
+    memory: Memory | None = None
+    archive: ArchiveView | None = None
+    commands: int = 0
+    """The number of Redis commands that the round sent."""
+    told: Sequence[Notice] = ()
+    """The notices that this round queued for delivery."""
+    is_delivered: bool = True
+    coverage: Coverage | None = None
+    """How complete the search for queues was; None if none ran."""
+    gauges: Gauges = Gauges()
+    activity: Mapping[str, QueueActivity] = {}
+    """The job statistics of each queue."""
+    deployment: Deployment = Deployment()
+    silenced_until: float | None = None
+    is_heartbeat_lost: bool = False
+    """Whether the heartbeat was called, and failed."""
+    unusual: Sequence[Diagnosis] = ()
+    """The entries of the next digest."""
+
+
+class Watcher(AbstractContextManager["Watcher"]):
+    """Watches one target. Other threads may read `view`, and call the readers of `history`.
+
+    Args:
+        target: As for `doctor`.
+        spec: As for `doctor`.
+        settings: The options.
+        warn: Called with a warning when delivering or saving fails. Watching continues.
+
+    Raises:
+        UsageError: An address or a URL is invalid.
+        TargetError: `target.none`, `target.ambiguous`.
+        DataError: The state folder is in use, of another target, or not writable.
+        FormatError: `format.newer`.
+    """
+
+    def __init__(
+        self,
+        target: TargetRequest | ClusterRequest,
+        spec: Spec | None,
+        settings: Settings,
+        warn: Callable[[str], None] = lambda _text: None,
+    ) -> None:
+        self._spec, self._settings, self._warn = spec, settings, warn
+        destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
+        self._target = pinned(target, spec)
+        self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
+        self._rules = ignore.parse((*settings.ignore, *self._target.spec.ignore))
+        self._expected = expectations.parse((*self._target.spec.expect, *settings.expect))
+        self._mistakes = ids.diagnose_mistakes(settings.spec_error, *self._expected.unknown_keys())
+        name = settings.name or self._target.name
+        with ExitStack() as stack:
+            self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
+            if (state := self.folder.load(name)) is None:
+                warn(f"the state in {self.folder.path} was damaged; open findings are told again")
+            self._state = state or State(name)
+            self.history = History(self.folder.path / "history.db", self._every)
+            is_direct = not isinstance(target, ClusterRequest)
+            observer = Observer(
+                self.folder.path, self._every, self._expected, warn, stays_connected=is_direct
+            )
+            self._observer = stack.enter_context(observer)
+            self.folder.save(self._state)
+            self._close = stack.pop_all().close
+        self._routine = Routine(error_texts=settings.error_texts, guide=observer)
+        deployment = settings.deployment
+        self._dispatcher = Dispatcher(
+            destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
+        )
+        self.view = View(name, self._every, deployment=deployment)
+
+    @property
+    def _archive(self) -> Advice | None:
+        store = self._settings.archive or self._target.archive
+        if store and "://" not in store:  # suggested commands must work from any folder
+            store = str(Path(store).expanduser().absolute())
+        return self._target.advice(store) if store else None
+
+    def __exit__(self, *_error: object) -> None:
+        self._close()
+
+    def run(self, stop: threading.Event, done: Callable[[View], None] = lambda _view: None) -> None:
+        """Make rounds until `stop` is set, and call `done` after each; errors as for `round`."""
+        while not stop.is_set():
+            end = time.monotonic() + self._every
+            done(self.round())
+            # Each HTTPS request leaves its TLS context in a reference cycle, and the CLI runs the
+            # garbage collector rarely.
+            gc.collect(1)
+            self._observer.wait(stop, end)
+
+    def round(self) -> View:
+        """Examine the target once, and deliver the new notices and any that are still queued.
+
+        Raises:
+            SturdisError: In the first round, if the options or the spec are invalid.
+        """
+        replies_before, state = BoundedSocket.replies, self._state
+        round_ = self._examine()
+        figures, memory = figures_of(round_, state.baseline), memory_of(round_)
+        all_events, notices = self._judge(round_)
+        notices += self._digest(round_, figures)
+        self._plan_full_check(round_)
+        queued = self._dispatcher.enqueue(notices, round_)
+        try:
+            self.history.record(round_.at, figures, memory, [*dict.fromkeys(all_events + notices)])
+        except OutputError as error:
+            self._warn(f"{error.what}: {error.why}")
+        is_delivered = self._dispatcher.deliver()
+        tracked = [entry for entry in state.findings.values() if entry.is_open]
+        tracked.sort(key=lambda entry: -urgency(entry.finding))
+        self.view = View(
+            state.target,
+            self._every,
+            round_.at,
+            findings=[entry.finding for entry in tracked],
+            unconfirmed=frozenset(old.finding for old in tracked if not old.consecutive_rounds),
+            unseen=[unseen.reason for unseen in accept(round_.diagnoses, self._rules).unseen],
+            queues=figures,
+            counts={name: queue.after.counts for name, queue in round_.queues.items()},
+            snapshots=[queue.after for queue in round_.queues.values()],
+            memory=memory,
+            archive=self._archive_view(round_.at, has_news=bool(notices)),
+            commands=BoundedSocket.replies - replies_before,
+            told=queued,
+            is_delivered=is_delivered,
+            coverage=round_.diagnoses.coverage,
+            gauges=gauges_of(round_),
+            activity=round_.activity,
+            deployment=self._settings.deployment,
+            silenced_until=self._dispatcher.silenced_until,
+            unusual=self._unusual(),
+        )
+        if is_delivered and not self._dispatcher.beat():
+            self.view = replace(self.view, is_heartbeat_lost=True)
+        return self.view
+
+    def _examine(self) -> Round:
+        began, settings = time.time(), self._settings
+        is_survey = self._observer.begin_round(self._state.findings.values())
+        self._routine.checks_all_keys = self._state.checks_all_keys
+        try:
+            with self._routine.round(is_survey=is_survey) as masters:
+                diagnoses = doctor(
+                    self._target.request,
+                    self._spec,
+                    store=settings.archive,
+                    expect=settings.expect,
+                    routine=self._routine,
+                )
+        except SturdisError as error:
+            if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
+                raise
+            unseen = Unseen("nothing could be checked without the server")
+            finding = _unreachable(error, has_answered=bool(self._state.baseline.nodes))
+            return Round(began, time.time(), Diagnoses(self._target.name, [finding], [unseen]))
+        self._target = self._target.with_user()
+        round_ = counters.dated(Round(began, time.time(), diagnoses, masters), self._state.rises)
+        return self._observer.judge(round_, self._target.commands)
+
+    def _judge(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
+        """Update the state with a round. Return all of its events, and the notices to send."""
+        state, commands = self._state, self._target.commands
+        state.baseline, changes, emptied = events.compare(state.baseline, round_, commands)
+        changes = [change for change in changes if not self._is_intended(change)]
+        findings = [change.finding for change in changes]
+        if self._archive:
+            with in_advice(self._target.key_files):
+                findings = backup.with_undo(
+                    changes, self._archive, self._target.key_files, round_.diagnoses.found
+                )
+        all_events, notices = [], []
+        for event, change in zip(findings, changes, strict=True):
+            notice = events.worth_telling(event, round_.at, state.events, change.jobs)
+            all_events.append(notice or Notice("event", round_.at, event))
+            notices += [notice] if notice else []
+        state.events = [*state.events, *notices][-EVENTS_KEPT:]
+        has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
+        state.sight, missed, round_ = sight.compare(
+            state.sight, round_, commands, has_store=bool(self._archive)
+        )
+        detected = (*round_.diagnoses.found, *missed, *self._dispatcher.findings())
+        current = []
+        for finding in (*detected, *self._mistakes):
+            is_repeat = finding.id == "keys.flushed" and has_sent_flush
+            if is_alarm(finding) and not (self._is_accepted(finding) or is_repeat):
+                current.append(finding)
+        notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
+        tracked = state.findings.items()
+        kept = {key: old for key, old in tracked if not self._is_accepted(old.finding)}
+        state.findings, updates = tracking.advance(
+            kept, round_, current, self._settings.repeat, emptied, commands=commands
+        )
+        window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
+        news = (new for new in updates if not events.is_known(new, state.events, window, notified))
+        return all_events, [*notices, *news]
+
+    def _digest(self, round_: Round, figures: Mapping[str, Figures]) -> list[Notice]:
+        """Add a round to the digest, and return its notices if it is due."""
+        state = self._state
+        minor = (finding for finding in round_.diagnoses.found if not is_alarm(finding))
+        state.digest.add(round_, (*round_.unusual, *minor), figures)
+        if not state.digest.is_due(round_.at):
+            return []
+        notices = [Notice("digest", round_.at, finding) for finding in self._unusual()]
+        state.digest = digest.Digest(round_.at)
+        return [] if self._rules.accept((digest.ID,), "", None) else notices
+
+    def _unusual(self) -> list[Diagnosis]:
+        entries = self._state.digest.findings(self._target.commands)
+        return [entry for entry in entries if not self._is_accepted(entry)]
+
+    def _is_intended(self, change: events.Event) -> bool:
+        """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
+        if self._is_accepted(change.finding):
+            return True
+        if change.finding.id != events.LOST:
+            return False
+        stated = [self._expected]
+        if self._archive:
+            stated.append(backup.expected(self._archive, self._target.key_files))
+        return any(expected.of(change.lost[0]).is_drained_on_purpose for expected in stated)
+
+    def _plan_full_check(self, round_: Round) -> None:
+        """Have the next round check all keys if a finding cannot end otherwise."""
+        state = self._state
+        state.full_check_in = max(0, state.full_check_in - 1)
+        if state.checks_all_keys:
+            state.full_check_in = FULL_CHECK_PAUSE if round_.has_all_keys else FUTILE_CHECK_PAUSE
+        tracked = state.findings.values()
+        is_awaited = any(tracking.awaits_full_check(entry, round_) for entry in tracked)
+        state.checks_all_keys = is_awaited and not state.full_check_in
+
+    def _is_accepted(self, finding: Diagnosis) -> bool:
+        return self._rules.accept(finding.ids, finding.queue, finding.prefix)
+
+    def _archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
+        cached = self.view.archive
+        if not self._archive or (cached and not has_news and now - cached.at < ARCHIVE_SECONDS):
+            return cached
+        return backup.view(self._archive, self._target.key_files, now)
+
+
+@dataclass(frozen=True)
+class Target:
+    """The watched server, with the settings that come from its spec or its `up`."""
+
+    request: TargetRequest | ClusterRequest
+    name: str
+    commands: Commands
+    spec: Spec
+    archive: str = ""
+    """The backup store of its `up`; empty if there is none."""
+    key_files: Sequence[str] = ()
+    """The files with the encryption keys of that store."""
+    is_billed: bool = False
+    unconfirmed: ResolvedTarget | None = None
+    """Set until a login has shown whether the word before the @ is a user or a password."""
+
+    def with_user(self) -> "Target":
+        """Return the target with its user in the commands; unchanged if the login fails."""
+        if self.unconfirmed:
+            with suppress(SturdisError):
+                commands = enter(self.unconfirmed).commands
+                return replace_fields(self, commands=commands, unconfirmed=None)
+        return self
+
+    def advice(self, store: str) -> Advice:
+        """Return the builder of suggested commands for its backup."""
+        return Advice.with_commands(store, self.commands, self.name)
+
+
+def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target:
+    """Resolve a target once, so that every round reaches the same server even if `up` ends."""
+    if isinstance(request, ClusterRequest):
+        from sturdis.access.kubernetes.api import connect
+        from sturdis.model.spec.load import load_spec
+
+        with connect(request, spec or load_spec()) as (cluster, wanted):
+            name = f"{wanted.name} in namespace {wanted.namespace} of {cluster.name}"
+            return Target(request, name, cluster.commands, wanted)
+    located = locate(request, reads_only=True)
+    up = located.running
+    if located.origin == FROM_UP and not (up and up.at.sentinels):
+        request = replace_fields(request, address=str(located.address))
+    spec = spec or (up.spec if up else Spec())
+    archive, key_files = (up.archive, up.key_files) if up else ("", ())
+    name, is_billed = str(located.address), providers.bills_commands(located.address)
+    unconfirmed = located if located.address.lone_user else None
+    return Target(request, name, located.commands, spec, archive, key_files, is_billed, unconfirmed)
+
+
+def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
+    do = error.do
+    if has_answered and f"`{sturdis()} up` starts" in do:  # a new, empty server would be no cure
+        do = (
+            "it has answered at this address before: see whether it runs and can be reached. If it "
+            "has stopped, its log says why; start it again with the same data"
+        )
+    return Diagnosis(
+        UNREACHABLE,
+        Severity.CRITICAL,
+        "the server cannot be examined",
+        without_passwords(f"{error.what}: {error.why}"),
+        "If its clients cannot use it either, no job is added or processed.",
+        without_passwords(do, keep_users=True),
+    )
+
+
+def send_test(settings: Settings, target: str) -> dict[str, str]:
+    """Send a test message to each destination, and a heartbeat.
+
+    Return each one's error by its name; an empty string means success.
+
+    Raises:
+        UsageError: `usage`: a URL is invalid.
+    """
+    finding = Diagnosis(
+        "test",
+        Severity.MINOR,
+        "messages of sturdis watch arrive here",
+        "somebody ran sturdis watch --test",
+        "This is only a test. The server was not examined.",
+        "nothing",
+    )
+    message = settings.deployment.message(target, [Notice("test", time.time(), finding)])
+    destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
+    failures = {destination.name: destination.send(message) for destination in destinations}
+    return failures | ({"heartbeat": heartbeat.beat()} if heartbeat else {})

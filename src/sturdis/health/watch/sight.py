@@ -1,0 +1,160 @@
+"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left."""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis, ids_of
+from sturdis.health.doctor.judge.refusals import STOPS_WRITES
+from sturdis.health.watch.rounds import UNREACHABLE, Round
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.ignore import UNSEEN
+from sturdis.model.report import Severity
+from sturdis.text.units import counted
+
+SUBJECTS = {
+    "activity": "the server's activity",
+    "archive": "the backup",
+    "clients.list": "the workers",
+    "cluster": "the objects in Kubernetes",
+    "masters": "a master of the cluster",
+    "node": "the server's node",
+    "pod": "the server's pod",
+    "queues": "the queues",
+    "queues.events": "the events of jobs",
+}
+"""A description of each thing that doctor may fail to read, by its id."""
+
+CHECKS = "checks"
+"""The id that groups all server checks which used to pass and can no longer be run."""
+
+REFUSING_COMMANDS = STOPS_WRITES | {"clients", "quota"}
+"""Findings of a server that refuses commands. The resulting blind spots are not reported."""
+
+REPLICA_LOST, ARCHIVER_LOST = "replica.lost", "archiver.lost"
+
+STEADY_ROUNDS = 3
+"""Consecutive rounds after which a new replica or archiver is expected to stay connected."""
+
+MISSED_SECONDS = 86_400
+"""Time after which a missing replica or archiver is assumed to be removed on purpose."""
+
+
+class Followers(Struct, frozen=True):
+    """How many replicas, or archivers, a server is expected to have."""
+
+    expected: int = 0
+    rounds_above: int = 0
+    """Consecutive rounds in which more than `expected` were connected."""
+    missed_since: float | None = None
+
+
+class Sight(Struct, frozen=True):
+    """What earlier rounds could read, and which replicas and archivers they found."""
+
+    visible: frozenset[str] = frozenset()
+    """The ids of the subjects that were seen and of the checks that passed, in any round."""
+    lost: frozenset[str] = frozenset()
+    """The ids of this module's findings in the last round that reached the server."""
+    followers: Mapping[str, Followers] = {}
+
+
+def compare(
+    before: Sight, round_: Round, commands: Commands, *, has_store: bool
+) -> tuple[Sight, list[Diagnosis], Round]:
+    """Return the next sight, findings on what is no longer seen, and the round with their lapses.
+
+    `has_store` says whether a backup store is configured, which doctor then checks itself.
+    """
+    diagnoses = round_.diagnoses
+    reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
+    if UNREACHABLE in reported:
+        return before, [], round_
+    followers, lapsed = _followers(before.followers, round_), round_.lapsed
+    for name, group in followers.items():
+        if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS:
+            followers[name], lapsed = Followers(), lapsed | {(name, "")}
+    # A configured backup must be readable, even if this watcher has never read it.
+    expected = before.visible | {"archive"} if has_store else before.visible
+    findings = [*_hidden(expected, round_, commands, reported)]
+    # Doctor knows more about a replica under sentinels, and about a backup whose store it reads.
+    if not any(master.has_sentinels for master in round_.masters):
+        findings += _missed(REPLICA_LOST, followers, round_, commands)
+    if not has_store:
+        findings += _missed(ARCHIVER_LOST, followers, round_, commands)
+    critical = {cause.id for cause in diagnoses.found if cause.severity is Severity.CRITICAL}
+    if critical & REFUSING_COMMANDS:
+        findings = [finding for finding in findings if finding.id in before.lost]
+    visible = before.visible | {check.check for check in diagnoses.passed}
+    if round_.masters:
+        unseen = (*diagnoses.unseen, *diagnoses.accepted_unseen)
+        visible |= SUBJECTS.keys() - {name for reason in unseen for name in reason.ids}
+    sight = Sight(visible, frozenset(finding.id for finding in findings), followers)
+    return sight, findings, replace(round_, lapsed=lapsed)
+
+
+def _hidden(
+    visible: frozenset[str], round_: Round, commands: Commands, reported: set[str]
+) -> Iterator[Diagnosis]:
+    reasons: dict[str, str] = {}
+    for unseen in round_.diagnoses.unseen:
+        for name in visible.intersection(ids_of(unseen)) - reported:
+            reasons.setdefault(name if name in SUBJECTS else CHECKS, unseen.reason)
+    for name, reason in sorted(reasons.items()):
+        if name == CHECKS and reason in (reasons[other] for other in reasons.keys() - {CHECKS}):
+            continue
+        yield Diagnosis(
+            f"{UNSEEN}{name}",
+            Severity.SERIOUS,
+            f"{SUBJECTS.get(name, 'some facts of the server')} cannot be seen",
+            reason,
+            "Whatever goes wrong there is not noticed.",
+            "check the watcher's keys, passwords and permissions\n"
+            f"{commands.sturdis('doctor')}    shows whether it is visible from your machine",
+        )
+
+
+def _connected(round_: Round) -> dict[str, int]:
+    """Count the connected replicas and archivers; empty unless exactly one master was read."""
+    if len(round_.masters) != 1:
+        return {}
+    info = round_.masters[0].after
+    if info.get("role") != "master" or "connected_slaves" not in info:
+        return {}
+    archivers = len(replies.archivers(info))
+    replicas = replies.number(info, "connected_slaves") - archivers
+    return {REPLICA_LOST: replicas, ARCHIVER_LOST: min(archivers, 1)}
+
+
+def _followers(before: Mapping[str, Followers], round_: Round) -> dict[str, Followers]:
+    after = dict(before)
+    for name, count in _connected(round_).items():
+        group = before.get(name, Followers())
+        if count < group.expected:
+            after[name] = Followers(group.expected, missed_since=group.missed_since or round_.at)
+        elif count > group.expected and group.rounds_above + 1 < STEADY_ROUNDS:
+            after[name] = Followers(group.expected, group.rounds_above + 1)
+        else:
+            after[name] = Followers(count)
+    return after
+
+
+def _missed(
+    name: str, followers: Mapping[str, Followers], round_: Round, commands: Commands
+) -> Iterator[Diagnosis]:
+    group = followers.get(name, Followers())
+    if group.missed_since is None:
+        return
+    if name == REPLICA_LOST:
+        connected = _connected(round_).get(name, "fewer")
+        what = "a replica is gone"
+        evidence = f"the server had {counted(group.expected, 'replica')}, and now has {connected}"
+        why = "If the server fails now, there may be nothing to take its place."
+    else:
+        what = "the backup has stopped"
+        evidence = "an archiver used to follow the server, and now none does"
+        why = "Jobs that are added now are in no backup."
+    do = f"read its log\n{commands.redis('info', 'replication')}    shows when it is back"
+    yield Diagnosis(name, Severity.SERIOUS, what, evidence, why, do, since=group.missed_since)

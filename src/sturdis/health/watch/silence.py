@@ -1,0 +1,77 @@
+"""Silences: the file that suspends notifications, and the summary that is sent afterwards."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from sturdis.errors import DataError, FormatError
+from sturdis.health.watch.notices import Kind, Notice, is_problem
+from sturdis.health.watch.tracking import Tracked
+from sturdis.model import formats
+
+FILE = "silence.json"
+"""The file in the state folder. It is apart from `state.json`, as another process writes it."""
+
+
+class _Silence(Struct):
+    until: float
+    format: int = formats.FIRST
+
+
+def request(folder: Path, until: float) -> None:
+    """Ask the watcher of a state folder to send nothing until a Unix time.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    temporary = folder / f"{FILE}.new"
+    try:
+        temporary.write_bytes(formats.encode(_Silence(until)))
+        temporary.chmod(0o644)  # the watcher may run as another user
+        temporary.replace(folder / FILE)
+    except OSError as error:
+        raise DataError(
+            "data.not_writable",
+            f"the silence cannot be recorded in {folder}",
+            why=error.strerror or str(error),
+            do="run this as the user of the watcher",
+        ) from error
+
+
+def requested(folder: Path, now: float) -> float | None:
+    """Return when the current silence ends; None if there is none or its file is unreadable."""
+    try:
+        content = (folder / FILE).read_bytes()
+        formats.require_readable(FILE, content)
+        until = formats.decode(content, _Silence).until
+    except (OSError, ValueError, FormatError):
+        return None
+    return until if until > now else None
+
+
+def catch_up(
+    withheld: Sequence[Notice], findings: Mapping[str, Tracked], at: float
+) -> list[Notice]:
+    """Return the notices to send when a silence ends.
+
+    These are lost jobs, the digests, the resolutions that still matter, and every open problem.
+    """
+    notices = []
+    is_new: dict[str, bool] = {}
+    ends: dict[str, Notice] = {}
+    for notice in withheld:
+        key = notice.key
+        if notice.kind in ("event", "digest"):
+            notices += [notice] if notice.lost_jobs or notice.kind == "digest" else []
+            continue
+        is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
+        if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):
+            ends[key] = notice
+    for key, tracked in findings.items():
+        if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
+            kind: Kind = "problem" if key in is_new else "reminder"
+            kind = kind if is_problem(tracked.finding) else "risk"
+            notices.append(Notice(kind, at, tracked.finding, incident=key))
+            ends.pop(key, None)
+    return [*ends.values(), *notices]

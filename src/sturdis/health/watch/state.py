@@ -1,0 +1,166 @@
+"""What `watch` remembers from round to round, and the folder that keeps it across restarts."""
+
+import hashlib
+import os
+import sqlite3
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from msgspec import Struct, field
+
+from sturdis.errors import DataError, OutputError
+from sturdis.health.watch.counters import Rises
+from sturdis.health.watch.digest import Digest
+from sturdis.health.watch.events import Baseline
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.sight import Sight
+from sturdis.health.watch.tracking import Tracked
+from sturdis.model import formats
+from sturdis.model.target import UpServer
+
+FILE = "state.json"
+
+
+class State(Struct):
+    """The content of `state.json`."""
+
+    target: str
+    format: int = formats.FIRST
+    findings: dict[str, Tracked] = {}
+    baseline: Baseline = Baseline()
+    events: list[Notice] = []
+    """The most recently notified events, used to limit repeats."""
+    outbox: dict[str, list[Notice]] = {}
+    """The undelivered notices of each destination, by the hash of its URL."""
+    sight: Sight = Sight()
+    withheld: list[Notice] | None = None
+    """The notices held back by the current silence; None outside a silence."""
+    incidents: dict[str, dict[str, str]] = {}
+    """For each pager, by the digest of its URL: the keys of the incidents that may be open."""
+    settled_rounds: int = 0
+    """The number of rounds that read all queues, capped at `dispatch.SETTLING_ROUNDS`."""
+    heartbeat_failure: str = ""
+    """Why the last call of the heartbeat failed."""
+    checks_all_keys: bool = False
+    """Whether the next round checks all keys. It is stored so that it works with `--once`."""
+    full_check_in: int = 0
+    """Rounds until another check of all keys is allowed."""
+    digest: Digest = field(default_factory=Digest)
+    rises: Rises = {}
+
+
+def default_folder(target: str) -> Path:
+    """Return a target's folder in the user's state directory.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    from sturdis.access.local.running import state_folder
+
+    try:
+        return state_folder() / "watch" / hashlib.sha256(target.encode()).hexdigest()[:16]
+    except OSError as error:
+        raise _unusable("the default state folder", error) from error
+
+
+def name_beside_up(server: UpServer) -> str:
+    """Return the name under which `up --watch` identifies its server, based on the data folder."""
+    # Named by its folder, since the port may change. With sentinels, so may the master's subfolder.
+    return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
+
+
+def is_used(folder: Path) -> bool:
+    """Return whether a watcher has ever kept its state in a folder."""
+    return os.access(folder / FILE, os.F_OK)
+
+
+class StateFolder(AbstractContextManager["StateFolder"]):
+    """A folder with the state and the history of one target, locked for one watcher.
+
+    Raises:
+        DataError: `data.locked`, `data.not_writable`.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._file = path / FILE
+        try:
+            path.mkdir(0o700, parents=True, exist_ok=True)
+            # SQLite's lock works on every system, and ends with the process.
+            self._lock = sqlite3.connect(path / "lock", timeout=0, check_same_thread=False)
+        except (OSError, sqlite3.Error) as error:
+            raise _unusable(str(path), error) from error
+        try:
+            self._lock.execute("BEGIN EXCLUSIVE")
+        except sqlite3.Error as error:
+            self._lock.close()
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+                raise _unusable(str(path), error) from error
+            raise DataError(
+                "data.locked",
+                f"another `sturdis watch` uses {path}",
+                why="two watchers with one state would tell everything twice",
+                do="stop the other one, or name another folder with --state DIR",
+            ) from error
+
+    def __exit__(self, *_error: object) -> None:
+        self._lock.close()
+
+    def load(self, target: str) -> State | None:
+        """Return the state; None if it was damaged, and has been moved to `state.damaged`.
+
+        Raises:
+            FormatError: `format.newer`.
+            DataError: `data.foreign`: it is that of another target; `data.not_writable`.
+        """
+        try:
+            content = self._file.read_bytes()
+            formats.require_readable(str(self._file), content)
+            try:
+                state = formats.decode(content, State)
+            except ValueError:
+                self._file.replace(self._file.with_suffix(".damaged"))
+                return None
+        except FileNotFoundError:
+            return State(target)
+        except OSError as error:
+            raise _unusable(str(self.path), error) from error
+        if state.target != target:
+            raise DataError(
+                "data.foreign",
+                f"{self.path} has the state of another target",
+                why=f"it was written for {state.target}, not for {target}",
+                do="name another folder with --state DIR",
+            )
+        return state
+
+    def save(self, state: State) -> None:
+        """Replace the stored state atomically.
+
+        Raises:
+            OutputError: `output.file`.
+        """
+        temporary = self._file.with_suffix(".new")
+        try:
+            # `files.write_durably` needs flags that Windows lacks.
+            with temporary.open("wb") as file:
+                file.write(formats.encode(state))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(self._file)
+        except OSError as error:
+            raise OutputError(
+                "output.file",
+                f"the state could not be written to {self._file}",
+                why=error.strerror or str(error),
+                do="make room on its disk, or name another folder with --state DIR",
+            ) from error
+
+
+def _unusable(name: str, error: OSError | sqlite3.Error) -> DataError:
+    return DataError(
+        "data.not_writable",
+        f"the state cannot be kept in {name}",
+        why=getattr(error, "strerror", None) or str(error),
+        do="name a folder that you can write to with --state DIR",
+    )

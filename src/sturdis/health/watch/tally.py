@@ -1,0 +1,457 @@
+"""Counts one queue's BullMQ events by job name and by scheduler.
+
+Times are Unix seconds by the server's clock.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from itertools import islice
+
+from msgspec import Struct
+
+from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
+from sturdis.health.watch.habits import Arrivals, Waits
+from sturdis.health.watch.windows import Runs
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.events import ENDS, MOVES, Event
+from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
+from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.bullmq.signature import signature_id
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.text.units import shortened
+
+MAX_NAMES = 50
+
+OTHER_NAMES = "*"
+"""The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
+
+MAX_RETRYING = 5_000
+"""The most ids of jobs in backoff that are remembered for a queue."""
+
+FRUITLESS_ROUNDS, FRUITLESS_SECONDS = 5, 300
+"""How long attempts may fail without any success, as in a hiccup. The shorter one applies."""
+
+MANY_STALLS, STALLS_SECONDS = 5, 600
+"""Jobs keep stalling if five of BullMQ's checks have found some in ten minutes, one just now."""
+
+SPARE_JOBS = 200
+"""How many jobs stay in memory beyond the queue's unfinished ones.
+
+The same number of failed jobs is remembered, to recognise their retries.
+"""
+
+_ID = re.compile(
+    r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
+)
+_DIGITS = re.compile(r"[\d*]+")
+
+
+@lru_cache(maxsize=1024)
+def without_ids(name: str) -> str:
+    """Return the name under which a job is counted: `invoice-*` for `invoice-1042`."""
+    return _ID.sub("*", shortened(name, 100))
+
+
+class Schedule(Struct, omit_defaults=True):
+    """The stored history of one job scheduler."""
+
+    title: str
+    job_name: str
+    first_seen: float
+    last_seen: float
+    next_run: float
+    is_finite: bool = False
+    """Whether it has a limit or an end date."""
+    is_gone: bool = False
+    last_run: float | None = None
+    runs: Runs | None = None
+
+
+class Record(Struct, omit_defaults=True):
+    """The stored history of one queue."""
+
+    since: float
+    """The time of the first event that was counted."""
+    watched_since: float
+    total: Runs
+    arrivals: Arrivals
+    waits: Waits
+    names: dict[str, Runs] = {}
+    schedules: dict[str, Schedule] = {}
+    last_completed: dict[str, float] = {}
+    """The last completion of each job name with a `runsEvery` expectation.
+
+    It is kept apart from `names`, whose size is limited.
+    """
+    cursor: str = ""
+    stalls: list[float] = []
+    """The last times at which BullMQ's check found stalled jobs."""
+    last_round: float = 0
+    last_empty: float = 0
+    """The time of the last round in which no job was waiting."""
+    last_gap: float = 0
+    """The last time that events were missed."""
+    last_served: float = 0
+    """The time of the last round in which the queue had workers that were not stopped."""
+    retrying: set[str] = set()
+    """The ids of the delayed jobs that were put back after an attempt."""
+    first_put_back: float = 0
+    """When a job was first put back since the last one completed; 0 if none was."""
+    carried_ends: int = 0
+    """Jobs that ended while the last round ran, and that it may have counted as unfinished."""
+
+    @classmethod
+    def begin(cls, since: float, now: float) -> "Record":
+        """Return the record of a queue that is first seen now, with events from `since` on."""
+        return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
+
+    def all_runs(self) -> list[Runs]:
+        """Return the statistics of the whole queue, and then of its names and schedulers."""
+        scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
+        return [self.total, *self.names.values(), *scheduled]
+
+    def kin_of(self, schedule: Schedule) -> list[Schedule]:
+        """Return the other schedulers that add the same job, as with one for each customer."""
+        job = _DIGITS.sub("", schedule.job_name)
+        others = (other for other in self.schedules.values() if other is not schedule)
+        return [other for other in others if _DIGITS.sub("", other.job_name) == job]
+
+    def keeps_stalling(self, now: float) -> bool:
+        """Return whether jobs have stalled more often lately than a deployment explains."""
+        if len(self.stalls) < MANY_STALLS or now - self.stalls[-1] > STALLS_SECONDS / MANY_STALLS:
+            return False
+        return now - self.stalls[0] < STALLS_SECONDS
+
+    def is_fruitless(self, now: float, every: float) -> bool:
+        """Return whether jobs have been put back for a while, and none has completed."""
+        patience = min(FRUITLESS_SECONDS, FRUITLESS_ROUNDS * every)
+        return 0 < self.first_put_back <= now - patience
+
+
+class _Job(Struct, gc=False):
+    name: str
+    round: int = -1
+    """The round counter when its `added` event was read; -1 if that event was missed."""
+    ready: float | None = None
+    started: float | None = None
+    waited: float = 0.0
+    failed_at: float = 0.0
+    is_named_late: bool = False
+    """Whether its name was read from its hash after it had finished."""
+
+
+class Tally:
+    """Keeps the `record` of a queue up to date.
+
+    Args:
+        record: What earlier runs of `watch` have counted, or a new one.
+        every: Seconds between rounds.
+    """
+
+    def __init__(self, record: Record, every: float) -> None:
+        self.record, self.every = record, every
+        self.kinds: Counter[str] = Counter()
+        """The number of events of each kind since the last round."""
+        self.was_idle = False
+        """Whether the last round had no event, which it may have read after it counted the jobs."""
+        self.is_complete = True
+        self.settled = record.carried_ends
+        self._round = self._removed = self._retried = 0
+        self._failed_names: Counter[str] = Counter()
+        self._round_began = float("inf")
+        self._jobs: dict[bytes, _Job] = {}
+        self._failed: dict[bytes, _Job] = {}
+        self._forgotten_failures = record.total.failed
+        """Failed jobs that were counted, and whose ids are not in `_failed`."""
+        self._named_late: set[str] = set()
+        self._by_stem: dict[bytes, Schedule] = {}
+        self._index_schedules()
+
+    @property
+    def remembered(self) -> int:
+        """How many unfinished jobs are in memory."""
+        return len(self._jobs)
+
+    def nameless(self, events: Sequence[Event]) -> list[bytes]:
+        """Return the IDs of jobs in these events whose names are unknown, failed jobs first."""
+        added = {event.job for event in events if event.kind == "added"}
+        jobs = [event.job for event in events if event.kind == "failed"]
+        jobs += [event.job for event in events if event.kind in ("waiting", "active", "completed")]
+        unknown = (job for job in dict.fromkeys(jobs) if job and job not in added)
+        return [job for job in unknown if job not in self._jobs and job not in self._failed]
+
+    def count(
+        self,
+        events: Sequence[Event],
+        names: Mapping[bytes, bytes],
+        *,
+        room: int,
+        clock_offset: float = 0.0,
+    ) -> None:
+        """Count the next events.
+
+        Args:
+            events: The oldest first.
+            names: The names of the `nameless` jobs by ID, as far as they could be read.
+            room: How many more jobs may stay in memory afterwards.
+            clock_offset: Seconds that the server's clock is ahead of that of the events.
+        """
+        limit = len(self._jobs) + max(0, room)
+        ended = {event.job for event in events if event.kind in ENDS} if names else set()
+        for job_id, name in names.items():
+            self._jobs[job_id] = _Job(without_ids(to_text(name)), is_named_late=job_id in ended)
+        for event in events:
+            self.kinds[event.kind] += 1
+            at = event.time_ms / 1000 + clock_offset
+            if event.job is not None:
+                self._count(event, event.job, at)
+            elif event.kind == "delayed":  # Bull does not say which job, nor why
+                self._put_back(at)
+        while len(self._jobs) > limit:  # drop the newest: the oldest run next
+            self._jobs.popitem()
+
+    def _count(self, event: Event, job_id: bytes, at: float) -> None:
+        if self.record.retrying and event.kind in MOVES:
+            self.record.retrying.discard(to_text(job_id))
+        if event.kind == "added":
+            self._failed.pop(job_id, None)  # its id is given to another job
+            name = without_ids(to_text(event.fields.get(b"name", b"")))
+            self._jobs[job_id] = _Job(name, self._round)
+            self._arrive(job_id, at)
+        elif event.kind == "waiting":
+            self._enqueue(event, job_id, at)
+        elif event.kind == "active":
+            self._start(job_id, at)
+        elif event.kind == "delayed":
+            self._delay(job_id, at)
+        elif event.kind == "stalled" and at - max(self.record.stalls, default=0) >= 1:
+            self.record.stalls = [*self.record.stalls, at][-MANY_STALLS:]
+        elif event.kind in ENDS:
+            self._end(event, job_id, at)
+
+    def _job(self, job_id: bytes) -> _Job:
+        if job_id not in self._jobs:
+            retried = self._failed.pop(job_id, None)
+            self._jobs[job_id] = _Job(retried.name if retried else UNNAMED)
+        return self._jobs[job_id]
+
+    def _enqueue(self, event: Event, job_id: bytes, at: float) -> None:
+        failed, job = self._failed.get(job_id), self._job(job_id)
+        # Some releases also write `prev` failed between two attempts of an active job.
+        if job.started is not None:
+            self._put_back(at)
+        elif failed:
+            self._retried += 1
+            for runs in self._runs_of(job_id, job):
+                runs.retry(failed.failed_at)
+        elif event.fields.get(b"prev") == b"failed":
+            # A job that failed before the counting began makes up for no counted failure.
+            self._retried += self._forgotten_failures > 0
+            self._forgotten_failures = max(0, self._forgotten_failures - 1)
+        elif not event.fields and job.ready is None:  # Bull has no `added` event
+            self._arrive(job_id, at)
+        job.ready, job.started = at, None
+
+    def _arrive(self, job_id: bytes, at: float) -> None:
+        if not job_id.startswith(layout.SCHEDULED):
+            self.record.arrivals.add(at)
+
+    def _delay(self, job_id: bytes, at: float) -> None:
+        if job := self._jobs.get(job_id):
+            if job.started is None:
+                return  # it was added with a delay
+            job.started = None
+        if len(self.record.retrying) < MAX_RETRYING:
+            self.record.retrying.add(to_text(job_id))
+        self._put_back(at)
+
+    def _put_back(self, at: float) -> None:
+        self.record.first_put_back = self.record.first_put_back or at
+
+    def _start(self, job_id: bytes, at: float) -> None:
+        job = self._job(job_id)
+        wait = None if job.ready is None else max(0.0, at - job.ready)
+        self.record.waits.add(at, wait, self.every)
+        if wait is not None:
+            job.waited = wait
+            for runs in self._runs_of(job_id, job):
+                runs.waited(wait)
+        job.ready, job.started = None, at
+        if schedule := self._schedule_of(job_id):
+            schedule.last_run = at
+
+    def _end(self, event: Event, job_id: bytes, at: float) -> None:
+        if event.kind == "removed" and event.fields.get(b"prev") in (b"completed", b"failed"):
+            return
+        job, record = self._job(job_id), self.record
+        del self._jobs[job_id]
+        self.settled += job.round != self._round
+        record.carried_ends += at >= self._round_began
+        all_runs = self._runs_of(job_id, job)
+        if event.kind == "failed":
+            error = signature_id(to_text(event.detail))
+            total, named, *scheduled = all_runs
+            total.fail(at, error)
+            named.fail(at, error)
+            for runs in scheduled:
+                runs.fail(at, error, is_scheduler=True)
+            self._note_failure(job_id, job, at)
+        elif event.kind == "completed":
+            for runs in all_runs:
+                runs.complete(at, all_runs[1])
+                if job.started is not None:
+                    runs.ran(max(0.0, at - job.started), is_behind=bool(record.waits.backlog))
+            self._note_success(job.name, at)
+        else:
+            self._removed += 1
+
+    def _note_failure(self, job_id: bytes, job: _Job, at: float) -> None:
+        self._failed_names[job.name if job.name in self.record.names else OTHER_NAMES] += 1
+        job.failed_at, self._failed[job_id] = at, job
+        if len(self._failed) > SPARE_JOBS:
+            del self._failed[next(iter(self._failed))]
+            self._forgotten_failures += 1
+        if job.is_named_late and job.name in self.record.names:
+            self._named_late.add(job.name)
+
+    def _note_success(self, name: str, at: float) -> None:
+        record = self.record
+        record.first_put_back = 0
+        for expected in record.last_completed:
+            if name in (UNNAMED, expected):
+                record.last_completed[expected] = at
+        if name == UNNAMED:
+            # With removeOnComplete, only failed jobs can be named afterwards. This success may
+            # belong to any of those names, so their failure streaks prove nothing.
+            for doubtful in self._named_late & record.names.keys():
+                record.names[doubtful].excuse()
+            self._named_late.clear()
+
+    def _runs_of(self, job_id: bytes, job: _Job) -> list[Runs]:
+        runs = [self.record.total, self._runs_named(job.name)]
+        if schedule := self._schedule_of(job_id):
+            schedule.runs = schedule.runs or Runs()
+            runs.append(schedule.runs)
+        return runs
+
+    def _runs_named(self, name: str) -> Runs:
+        names = self.record.names
+        if name not in names and len(names) >= MAX_NAMES:
+            # A name that has run only once probably has an id in it.
+            single = (old for old, runs in names.items() if runs.completed + runs.failed <= 1)
+            if (oldest := next(single, None)) is None:
+                name = OTHER_NAMES
+            else:
+                del names[oldest]
+        if name not in names:
+            names[name] = Runs()
+        return names[name]
+
+    def _schedule_of(self, job_id: bytes) -> Schedule | None:
+        return self._by_stem.get(job_id.rpartition(b":")[0]) if self._by_stem else None
+
+    def _index_schedules(self) -> None:
+        self._by_stem = {
+            job_id.rpartition(b":")[0]: schedule
+            for member, schedule in self.record.schedules.items()
+            for job_id in layout.next_job_ids(to_bytes(member), 0)
+        }
+
+    def see_schedulers(
+        self, now: float, due_ms: Mapping[bytes, int], new: Sequence[Scheduler], *, is_all: bool
+    ) -> None:
+        """Update the queue's schedulers from their due times, and add the `new` ones.
+
+        `is_all` says whether `due_ms` is complete. Only then is a missing scheduler marked as gone.
+        """
+        schedules = self.record.schedules
+        for scheduler in new:
+            name = without_ids(to_text(scheduler.name or scheduler.id))
+            is_finite = bool(scheduler.limit or scheduler.end_ms)
+            schedule = Schedule(str(scheduler), name, now, now, 0, is_finite)
+            schedules[to_text(scheduler.id)] = schedule
+        for member, schedule in [*schedules.items()]:
+            due = due_ms.get(to_bytes(member))
+            schedule.is_gone = due is None
+            if due is not None:
+                schedule.last_seen, schedule.next_run = now, due / 1000
+            elif not is_all:
+                del schedules[member]
+        if new:
+            self._index_schedules()
+
+    def miss_events(self, now: float) -> None:
+        """Record that events were missed, so that no finding is based on their absence."""
+        self.is_complete, record = False, self.record
+        record.last_gap = now
+        record.arrivals.last = max(record.arrivals.last, now)
+        record.waits.last_fetch, record.waits.usual_jobs = now, 0
+        self._jobs.clear()  # their ids may be given out again
+
+    def wait(self, snapshot: QueueSnapshot, now: float) -> float:
+        """Return for how long the next job of the queue has been waiting."""
+        waits = [0.0]
+        for job_id in snapshot.next_jobs:
+            job = self._jobs.get(to_bytes(job_id))
+            if job and job.ready is not None:
+                waits.append(now - job.ready)
+            elif job and job.waited:  # it was fetched after the snapshot
+                waits.append(job.waited)
+            elif snapshot.added_ms and job_id == snapshot.next_jobs[0]:
+                waits.append(now - max(snapshot.added_ms / 1000, self.record.last_empty))
+        return max(waits)
+
+    def earliest_start(self, active: int) -> float | None:
+        """Return when the oldest of the `active` running jobs started; None if unknown."""
+        starts = sorted(job.started for job in self._jobs.values() if job.started is not None)
+        return starts[-active] if 0 < active <= len(starts) else None
+
+    def begin_round(self, began: float) -> None:
+        """Record a round's start. Jobs that end from now on may be counted as unfinished by it."""
+        self._round_began, self.record.carried_ends = began, 0
+
+    def end_round(self, snapshot: QueueSnapshot, now: float) -> QueueActivity:
+        """Return the figures of the round, and begin to count for the next."""
+        record, wait = self.record, self.wait(snapshot, now)
+        record.waits.advance(now, wait, snapshot.waiting, self.every)
+        if not (delayed := snapshot.counts.get("delayed", 0)):
+            record.retrying.clear()  # a drain or a clean ends them without an event
+        if not snapshot.waiting:
+            record.last_empty = now
+        record.last_round = now
+        names = sorted(record.names.items(), key=lambda item: -item[1].completed - item[1].failed)
+        completed, failed = self.kinds["completed"], self.kinds["failed"]
+        activity = QueueActivity(
+            record.since,
+            record.total.figures(),
+            JobFigures(completed, failed, self._removed, retried=self._retried),
+            self.kinds["active"],
+            {name: runs.figures() for name, runs in names},
+            [_scheduler_figures(schedule) for schedule in record.schedules.values()],
+            wait,
+            is_complete=self.is_complete,
+            settled=self.settled,
+            failed_names=self._failed_names,
+            failed_lately=max(runs.failed_lately for runs in record.all_runs()),
+            retrying=None if snapshot.is_of_bull else min(delayed, len(record.retrying)),
+        )
+        self.was_idle = not self.kinds
+        self.kinds, self.is_complete, self.settled = Counter(), True, record.carried_ends
+        self._failed_names, self._removed, self._retried = Counter(), 0, 0
+        self._round, self._round_began = self._round + 1, float("inf")
+        # Jobs that were drained or cleaned have no event that ends them.
+        surplus = len(self._jobs) - unfinished(snapshot.counts) - SPARE_JOBS
+        for job_id in [*islice(self._jobs, max(0, surplus))]:
+            del self._jobs[job_id]
+        if not record.total.last_run and not activity.started and not snapshot.counts.get("active"):
+            # save memory on a queue that never had a worker; names can be read again
+            self._jobs = {}
+        return activity
+
+
+def _scheduler_figures(schedule: Schedule) -> SchedulerFigures:
+    jobs = schedule.runs.figures() if schedule.runs else JobFigures()
+    next_run = None if schedule.is_gone else schedule.next_run
+    return SchedulerFigures(schedule.title, jobs, schedule.last_run, next_run)

@@ -1,0 +1,320 @@
+"""Decides when to send a finding, a reminder of it, and its resolution.
+
+The findings of a queue that share a symptom are one incident, which is tracked under one key.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples
+from sturdis.health.doctor.history import History
+from sturdis.health.watch import aftermath, notices
+from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.aftermath import Toll
+from sturdis.health.watch.notices import Kind, Notice, is_problem, key_of, symptom_of, urgency
+from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import listed
+
+HOLD = 2
+"""Consecutive rounds with a finding before it is sent, and without it before it is resolved."""
+
+FLAPPING_HOLD, LONGEST_HOLD = 15, 480
+"""Clear rounds that resolve a finding which has come back, and the cap as that doubles."""
+
+REMEMBERED = 60
+"""A finding that reappears within this many rounds of its resolution counts as flapping."""
+
+FLAPS = "It comes and goes, so its end is told only after it has stayed away for {} rounds."
+
+ALSO = "New since the last message: {}."
+
+SUBJECTS_NAMED = 5
+
+ANOTHER_IS_OPEN = "Over, but another problem is open"
+
+DOUBTS = {
+    **dict.fromkeys(ids_with(Trait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED),
+    **dict.fromkeys(ids_with(Trait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED),
+    "queue.paused": notices.STILL_PAUSED,
+}
+"""Findings that can disappear without being fixed, each with the note to send in that case."""
+
+
+class Tracked(Struct, frozen=True):
+    """A finding and its notification state across rounds.
+
+    A field's `name` is its key in `state.json`, which must not change.
+    """
+
+    finding: Diagnosis
+    """The finding as it was last detected, with `since` set."""
+    blind_spots: frozenset[str] = frozenset()
+    """Blind spots that do not prevent its resolution, since it was detected despite them."""
+    consecutive_rounds: int = field(default=0, name="held")
+    """Consecutive rounds that detected it with the same urgency; 0 if the last one did not."""
+    absent: int = 0
+    """Rounds that have confirmed the finding's absence since it was last detected."""
+    notified_urgency: int = field(default=0, name="told")
+    """The highest `urgency` that was notified; 0 before that, and after its resolution."""
+    notified_at: float = field(default=0.0, name="told_at")
+    ends: int = 0
+    """How often it has been resolved, as a measure of flapping."""
+    seen_at: float = 0.0
+    """The end time of the last round that detected the finding."""
+    is_deleted: bool = False
+    """Whether its queue has lost jobs since, which ends a finding without fixing it."""
+    is_cured: bool = False
+    """Whether a later round has observed the queue working again."""
+    toll: Toll | None = None
+    """The outcomes of its queue's jobs while it has been open."""
+    has_lapsed: bool = False
+    """Whether it expired with age, without being fixed."""
+    notified_subjects: Mapping[str, int] = field(default_factory=dict, name="told_subjects")
+    """The job names and schedulers already notified, each with its consecutive absent rounds."""
+    new_subjects: tuple[str, ...] = ()
+    """The job names and schedulers that two rounds have confirmed, but no message has named."""
+    notified_as: Diagnosis | None = None
+    """The finding as it was last notified, under which its end is notified too."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the last round detected it, or it was notified and is not yet resolved."""
+        return bool(self.consecutive_rounds or self.notified_urgency)
+
+    @property
+    def hold(self) -> int:
+        """How many rounds must confirm the finding's absence before it counts as resolved."""
+        if self.ends:
+            return min(LONGEST_HOLD, FLAPPING_HOLD << min(self.ends - 1, 10))
+        # An outage is resolved at once, so that the restart appears in the same message.
+        return 1 if self.finding.id == UNREACHABLE else HOLD
+
+
+def advance(
+    tracked: Mapping[str, Tracked],
+    round_: Round,
+    findings: Iterable[Diagnosis],
+    repeat_seconds: float,
+    emptied: Collection[str] = (),
+    *,
+    commands: Commands = PLAIN,
+) -> tuple[dict[str, Tracked], list[Notice]]:
+    """Return the tracked findings after a round, and the notices to send.
+
+    Args:
+        tracked: The findings before it.
+        round_: The round.
+        findings: Its findings that are not accepted, the worst first.
+        repeat_seconds: Time after which a critical finding is sent again.
+        emptied: The queues that have lost jobs since the round before.
+        commands: Builds the retry commands in resolutions.
+    """
+    current = _current(tracked, findings)
+    after, due = {}, []
+    for key in {**current, **tracked}:
+        entry: Tracked | None
+        if key in current:
+            entry = _after_detection(tracked.get(key), current[key], round_)
+            if kind := _notice_due(entry, round_, repeat_seconds):
+                notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
+                is_escalation = bool(entry.notified_urgency) and kind != "reminder"
+                due.append(replace(notice, is_escalation=is_escalation))
+                entry = _mark_notified(entry, round_.at)
+        else:
+            entry = _after_absence(tracked[key], round_)
+            if entry and entry.finding.place in emptied:
+                entry = replace(entry, is_deleted=True)
+            if entry and entry.notified_urgency and entry.absent >= entry.hold:
+                due.append(replace(_resolution(entry, round_, commands), incident=key))
+                entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
+        if entry:
+            after[key] = entry
+    still_open = [other.finding for other in after.values() if other.notified_urgency]
+    return after, [_with_open_problems(notice, still_open) for notice in due]
+
+
+def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
+    """Return a round's findings by key. A symptom keeps its key whatever explains it now."""
+    by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
+    keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
+    current: dict[str, Diagnosis] = {}
+    for finding in findings:
+        key, symptom = key_of(finding), symptom_of(finding)
+        if symptom in (notices.WAITING, notices.FAILING):
+            key = keys.setdefault((symptom, finding.place), key)
+        current[key] = _merged(current[key], finding) if key in current else finding
+    return current
+
+
+def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
+    """Add related open problems to a resolution, so that it is not read as an all-clear."""
+    if notice.kind != "resolved":
+        return notice
+    ended = notice.finding
+    others = [
+        finding.what
+        for finding in still_open
+        if (finding.place or finding.id, finding.node) == (ended.place or ended.id, ended.node)
+        and is_problem(finding)
+    ]
+    if not others:
+        return notice
+    note = f"Still open: {'; '.join(others)}. {notice.note}".rstrip()
+    outcome = notice.ending if notice.needs_attention else ANOTHER_IS_OPEN
+    return replace(notice, note=note, outcome=outcome)
+
+
+def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
+    """Return one finding for two with the same key: the first, with the subjects of both."""
+    if set(other.subjects) <= set(first.subjects):
+        return first
+    advice = dict.fromkeys(f"{first.do}\n{other.do}".split("\n"))
+    return replace(
+        first,
+        seen=f"{first.seen}; {other.seen.removeprefix(f'{other.place}: ')}",
+        do="\n".join(advice),
+        subjects=(*first.subjects, *other.subjects),
+    )
+
+
+def _mark_notified(tracked: Tracked, now: float) -> Tracked:
+    subjects = {**tracked.notified_subjects, **dict.fromkeys(tracked.finding.subjects, 0)}
+    return replace(
+        tracked,
+        notified_urgency=max(tracked.notified_urgency, urgency(tracked.finding)),
+        notified_at=now,
+        notified_as=tracked.finding,
+        notified_subjects=subjects,
+        new_subjects=(),
+    )
+
+
+def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
+    """Return whether a finding stays open only because rounds check a sample of the keys."""
+    spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
+    is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
+    return bool(is_ending and spots and spots <= SAMPLED)
+
+
+def _remark(tracked: Tracked) -> str:
+    """Return the note to send with a finding: it flaps, or has spread."""
+    if tracked.ends and not tracked.notified_urgency:
+        return FLAPS.format(tracked.hold)
+    if tracked.notified_urgency and tracked.new_subjects:
+        return ALSO.format(listed(tracked.new_subjects, SUBJECTS_NAMED))
+    return ""
+
+
+def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
+    """Return the notice that a finding has ended, with how it ended and what is left to do."""
+    finding, how = tracked.notified_as or tracked.finding, _resolution_note(tracked)
+    end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
+    if tracked.toll and is_problem(finding):
+        return aftermath.with_remains(end, tracked.toll, round_, commands)
+    return end
+
+
+def _resolution_note(tracked: Tracked) -> str:
+    if tracked.is_deleted:
+        return notices.DELETED
+    if tracked.has_lapsed:
+        return notices.LAPSED
+    if tracked.finding.id == "archive" and tracked.finding.now:
+        return notices.SETTLED
+    if tracked.finding.id in ("keys.evicted", "keys.flushed"):
+        return notices.STOPPED
+    return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
+
+
+def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
+    before = before or Tracked(finding)
+    since = before.finding.since if before.is_open else finding.since
+    is_same = not before.notified_urgency or urgency(before.finding) == urgency(finding)
+    # A flapping subject is notified again only after a long absence.
+    notified_subjects = {
+        subject: 0 if subject in finding.subjects else absent + 1
+        for subject, absent in before.notified_subjects.items()
+        if before.notified_urgency and absent < FLAPPING_HOLD
+    }
+    if before.notified_urgency and not before.notified_as and finding.id == "jobs.failing":
+        notified_subjects |= dict.fromkeys(finding.subjects, 0)  # 0.3.0 gave it other subjects
+    earlier = before.finding.subjects if before.consecutive_rounds else ()
+    confirmed = {*(finding.subjects if _is_certain(finding, round_) else earlier)}
+    confirmed -= notified_subjects.keys()
+    return replace(
+        before,
+        finding=replace(finding, since=since or round_.at),
+        blind_spots=round_.harmless_spots(finding),
+        consecutive_rounds=before.consecutive_rounds + 1 if is_same else 1,
+        absent=0,
+        seen_at=round_.at,
+        is_deleted=False,
+        is_cured=False,
+        toll=aftermath.with_round(before.toll if before.is_open else None, finding, round_),
+        has_lapsed=False,
+        notified_as=before.notified_as or before.finding if before.notified_urgency else None,
+        notified_subjects=notified_subjects,
+        new_subjects=tuple(subject for subject in finding.subjects if subject in confirmed),
+    )
+
+
+def _is_certain(finding: Diagnosis, round_: Round) -> bool:
+    return (symptom_of(finding), finding.place) in round_.certain
+
+
+def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind | None:
+    finding, now = tracked.finding, round_.at
+    if tracked.consecutive_rounds < HOLD and not _is_certain(finding, round_):
+        return None
+    if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
+        return "problem" if is_problem(finding) else "risk"
+    is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
+    return "reminder" if is_critical and now - tracked.notified_at >= repeat_seconds else None
+
+
+def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
+    """Update a finding that this round did not detect. Return None to forget it."""
+    finding = tracked.finding
+    if not tracked.notified_urgency:
+        is_remembered = tracked.ends and tracked.absent < REMEMBERED
+        remembered = replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
+        return remembered if is_remembered else None
+    is_ruled_out = round_.rules_out(finding, tracked.blind_spots)
+    # after a full check, sampling rounds may confirm the end
+    if is_ruled_out and round_.has_all_keys:
+        tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
+    has_lapsed = tracked.has_lapsed or (symptom_of(finding), finding.place) in round_.lapsed
+    queue = round_.queues.get(finding.place)
+    if queue and finding.id in DOUBTS and not (tracked.is_cured or has_lapsed):
+        tracked = replace(tracked, is_cured=_shows_cure(tracked, queue, round_))
+        # While there are jobs to run, wait for their outcome before resolving it.
+        has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
+        is_ruled_out = is_ruled_out and (tracked.is_cured or not has_work)
+    return replace(
+        tracked,
+        consecutive_rounds=0,
+        absent=tracked.absent + is_ruled_out,
+        toll=aftermath.with_round(tracked.toll, finding, round_),
+        has_lapsed=has_lapsed,
+    )
+
+
+def _shows_cure(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
+    """Return whether the queue was resumed, or a job was fetched or completed, as is needed."""
+    finding, history = tracked.finding, queue.history or History()
+    activity = round_.activity.get(finding.place, QueueActivity())
+    if DOUBTS[finding.id] == notices.STILL_PAUSED:
+        return not queue.after.is_paused
+    if DOUBTS[finding.id] == notices.NOT_COMPLETED:
+        ends = [round_.at - age for age in history.completions]
+        last = max([activity.total.last_completed or 0, *ends])
+        return bool(activity.recent.completed) or last > (finding.since or 0)
+    seconds = round_.at - tracked.seen_at + 1  # 1 s of slack, as rounds vary in length
+    has_worked = activity.started or (history.last_work is not None and history.last_work < seconds)
+    return bool(has_worked or (finding.id == "workers.none" and round_.workers_of(queue)))

@@ -1,0 +1,297 @@
+"""Counts the outcomes of jobs in windows, and compares them with a baseline.
+
+A window opens with a failure, and stays open while the share of failures in it is unusual. If it
+collects enough of them, the jobs are failing. Otherwise it closes, and only then do its jobs join
+the baseline. So the baseline holds neither the present nor an earlier incident.
+
+Times are Unix seconds by the server's clock.
+"""
+
+from math import log
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from sturdis.health.doctor.history import FEW
+from sturdis.health.doctor.judge.outcomes import DAY, HOUR
+from sturdis.health.watch.activity import JobFigures
+
+
+class Limit(NamedTuple):
+    """What keeps a window open, and what makes it an incident."""
+
+    share: float
+    """The least share of failures, however few usually fail."""
+    jobs: int
+    occasions: int
+    """So many failed jobs, on so many occasions, are an incident."""
+    mass: int
+    """So many failed jobs are an incident however short the time."""
+
+
+LIMITS = {
+    "most": Limit(0.5, 12, 6, 50),
+    "many": Limit(0.14, 22, 10, 100),
+    "some": Limit(0.03, 200, 1, 200),
+    "new": Limit(0.1, 12, 5, 50),
+}
+"""The windows by name. `new` counts only the errors that the baseline does not have."""
+
+USUAL_FACTOR = 3
+"""A share of failures is unusual from this many times that of the baseline."""
+
+OCCASION_SECONDS = 50
+"""Failures within this time are one occasion, since a clump of them has one cause."""
+
+WINDOW_SECONDS = 6 * HOUR
+"""The age at which a window closes whatever its share."""
+
+STREAK, NEW_STREAK, LONG_STREAK = 5, 10, 20
+"""Failures in a row that count: if spread out, if their error is new, and if nothing follows."""
+
+FALSE_ALARM_SECONDS = 90 * DAY
+"""A streak is an incident if it would occur by chance less than once in this time."""
+
+RECOVERY_ODDS = 400
+"""An incident is over once the newest outcomes are this much likelier at the usual share than at
+its own, for each of its failures: a long incident has more chances of a lucky stretch."""
+
+RARE_SECONDS = 600
+"""For jobs that run at least this far apart, a single success ends a streak."""
+
+MIN_RUNS, REMEMBERED_RUNS = 20, 1_000
+"""The runs from which there is a baseline, and about how many of the newest it holds."""
+
+MAX_ERRORS = 30
+"""With this many different errors, another one is no news."""
+
+LATEST_DURATIONS, SLOW_FACTOR = 5, 4
+"""Jobs are slow if the median of the last 5 runs is 4 times the average."""
+
+
+class Window(Struct):
+    """The outcomes since a failure."""
+
+    since: float
+    failed: int = 0
+    completed: int = 0
+    occasions: int = 0
+
+
+class Failing(Window):
+    """A window that has become an incident."""
+
+    completed_in_a_row: int = 0
+    retried: int = 0
+    """How many of the failed jobs were retried."""
+    recovery: float = 0
+    """The log odds that the newest outcomes are usual ones again."""
+    is_over: bool = False
+
+    @property
+    def completed_between(self) -> int:
+        """The jobs that have completed between its failures."""
+        return self.completed - self.completed_in_a_row
+
+
+class Runs(Struct, omit_defaults=True):
+    """Outcome and timing statistics of a queue, a job name or a scheduler."""
+
+    completed: int = 0
+    failed: int = 0
+    last_completed: float | None = None
+    last_failed: float | None = None
+    usual_runs: float = 0
+    usual_failures: float = 0
+    errors: dict[str, bool] = {}
+    """For the signature of each error: whether it is in the baseline."""
+    windows: dict[str, Window] = {}
+    pending: Window | None = None
+    """The outcomes that join the baseline once every window has closed."""
+    last_occasion: float = 0
+    failed_in_a_row: int = 0
+    first_in_row: float = 0
+    occasions_in_row: int = 0
+    usual_occasions: int = 0
+    """The most occasions that a harmless streak has had."""
+    is_suspect: bool = False
+    """Whether an earlier round has seen the same streak of a new error."""
+    failing: Failing | None = None
+    waits: int = 0
+    wait: float = 0
+    durations: int = 0
+    duration: float = 0
+    latest_durations: list[float] = []
+
+    @property
+    def last_run(self) -> float:
+        """When a job last finished; 0 if none has."""
+        return max(self.last_completed or 0, self.last_failed or 0)
+
+    @property
+    def failed_lately(self) -> int:
+        """The failed jobs of the current incident or streak."""
+        return self.failing.failed if self.failing else self.failed_in_a_row
+
+    @property
+    def usual_share(self) -> float:
+        """The share of jobs that usually fails. It starts at a tenth, and is never 0."""
+        return (self.usual_failures + 0.5) / (self.usual_runs + 5)
+
+    @property
+    def slow_duration(self) -> float | None:
+        """The median of recent run times if it is far above the average; otherwise None."""
+        if self.durations < MIN_RUNS:
+            return None
+        latest = sorted(self.latest_durations)[LATEST_DURATIONS // 2]
+        return latest if latest >= SLOW_FACTOR * self.duration else None
+
+    def fail(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
+        """Count a job's final failure; `error` is its signature.
+
+        Each run of a scheduler is an occasion of its own, since no user repeats it.
+        """
+        is_occasion = is_scheduler or at - self.last_occasion >= OCCASION_SECONDS
+        self.last_occasion = at if is_occasion else self.last_occasion
+        self.failed, self.last_failed = self.failed + 1, at
+        if not self.failed_in_a_row:
+            self.first_in_row, self.occasions_in_row = at, 0
+        self.failed_in_a_row += 1
+        self.occasions_in_row += is_occasion
+        if failing := self.failing:
+            failing.failed, failing.completed_in_a_row = failing.failed + 1, 0
+            self._weigh(failing, has_failed=True)
+            return
+        is_usual = len(self.errors) >= MAX_ERRORS or self.errors.setdefault(error, False)
+        is_new = not is_usual and self.usual_runs >= MIN_RUNS
+        self.pending = self.pending or Window(at)
+        self.pending.failed += 1
+        for name, limit in LIMITS.items():
+            if is_new or name != "new":
+                window = self.windows.setdefault(name, Window(at))
+                window.failed += 1
+                window.occasions += is_occasion
+                has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
+                if has_lasted or window.failed >= limit.mass:
+                    self.begin_failing(window)
+                    return
+        if self._is_streak_unlikely(at, FEW if is_scheduler else STREAK):
+            self.begin_failing()
+
+    def _is_streak_unlikely(self, at: float, least: int) -> bool:
+        occasions = max(FEW, 1.5 * self.usual_occasions)
+        if self.failed_in_a_row < least or self.occasions_in_row < occasions:
+            return False
+        interval = max(1.0, (at - self.first_in_row) / (self.occasions_in_row - 1))
+        return self.usual_share**self.occasions_in_row <= interval / FALSE_ALARM_SECONDS
+
+    def check_streak(self, now: float, patience: float) -> None:
+        """After a round, take a quick streak for an incident if no success has followed it."""
+        if self.failing or self.failed_in_a_row < NEW_STREAK:
+            return
+        is_long = self.failed_in_a_row >= LONG_STREAK and now - self.first_in_row >= patience
+        if is_long or self.is_suspect:
+            self.begin_failing()
+        else:
+            new = self.windows.get("new")
+            self.is_suspect = self.usual_runs < MIN_RUNS or bool(new and new.failed >= NEW_STREAK)
+
+    def begin_failing(self, window: Window | None = None) -> None:
+        """Make a window an incident; by default, the one around the current streak."""
+        window = window or self.windows.get("most")
+        window = window or Window(self.first_in_row, max(1, self.failed_in_a_row))
+        self.failing = self.failing or Failing(window.since, window.failed, window.completed)
+        self.forget_pending()
+
+    def complete(self, at: float, named: "Runs | None" = None) -> None:
+        """Count a completed job. If those of its name, `named`, fail more often, that is usual."""
+        self.completed, self.last_completed = self.completed + 1, at
+        if self.failed_in_a_row and not self.failing:
+            self.usual_occasions = max(self.usual_occasions, self.occasions_in_row)
+        self.failed_in_a_row, self.is_suspect = 0, False
+        if failing := self.failing:
+            failing.completed += 1
+            failing.completed_in_a_row += 1
+            self._weigh(failing, has_failed=False)
+        elif pending := self.pending:
+            pending.completed += 1
+            for name, window in [*self.windows.items()]:
+                window.completed += 1
+                share = window.failed / (window.failed + window.completed)
+                least = self.least_share(name)
+                if named and named.usual_runs >= MIN_RUNS:
+                    least = max(least, named.least_share(name))
+                if share < least or at - window.since > WINDOW_SECONDS:
+                    del self.windows[name]
+            if not self.windows:
+                self.learn(pending)
+        else:
+            self._add_to_baseline(1, 0)
+
+    def least_share(self, name: str) -> float:
+        """Return the share of failures that keeps a window open."""
+        if self.usual_runs < MIN_RUNS:
+            return LIMITS["most"].share
+        usual = (self.usual_failures + 2) / (self.usual_runs + 5)  # a short past proves little
+        unusual = 0 if name == "new" else min(USUAL_FACTOR * usual, (1 + usual) / 2)
+        return max(LIMITS[name].share, unusual)
+
+    def _weigh(self, failing: Failing, *, has_failed: bool) -> None:
+        """Add an outcome to the evidence that an incident is over: a sequential test."""
+        share = min(0.97, failing.failed / (failing.failed + failing.completed_between))
+        share, usual = max(share, self.least_share("some")), self.usual_share
+        odds = usual / share if has_failed else (1 - usual) / (1 - share)
+        needed = log(RECOVERY_ODDS * failing.failed)
+        failing.recovery = min(needed, max(0.0, failing.recovery + log(odds)))
+        span = (self.last_failed or 0) - failing.since
+        is_rare = not failing.completed_between and span >= RARE_SECONDS * (failing.failed - 1)
+        is_mended = not has_failed and (is_rare or failing.retried >= failing.failed)
+        failing.is_over = is_mended or failing.recovery >= needed
+
+    def retry(self, failed_at: float) -> None:
+        """Count the retry of a job that failed at `failed_at`."""
+        if self.failing and failed_at >= self.failing.since:
+            self.failing.retried += 1
+
+    def excuse(self) -> None:
+        """Forget the current failures, since they are over or something else accounts for them."""
+        self.failing, self.failed_in_a_row, self.is_suspect = None, 0, False
+        self.forget_pending()
+
+    def forget_pending(self) -> None:
+        """Close all windows, and keep their jobs out of the baseline."""
+        self.windows, self.pending = {}, None
+        self.errors = {error: True for error, is_usual in self.errors.items() if is_usual}
+
+    def learn(self, window: Window) -> None:
+        """Add the outcomes of a window to the baseline, with the errors that are pending."""
+        self._add_to_baseline(window.failed + window.completed, window.failed)
+        self.pending, self.errors = None, dict.fromkeys(self.errors, True)
+
+    def _add_to_baseline(self, runs: int, failures: int) -> None:
+        kept = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))
+        self.usual_runs = kept * (self.usual_runs + runs)
+        self.usual_failures = kept * (self.usual_failures + failures)
+
+    def waited(self, seconds: float) -> None:
+        """Count the wait of a job."""
+        self.waits += 1
+        self.wait += (seconds - self.wait) / min(self.waits, REMEMBERED_RUNS)
+
+    def ran(self, seconds: float, *, is_behind: bool) -> None:
+        """Count a job's run time. A slow run during a backlog stays out of the average."""
+        self.latest_durations = [*self.latest_durations, seconds][-LATEST_DURATIONS:]
+        if not is_behind or self.durations < MIN_RUNS or seconds < SLOW_FACTOR * self.duration:
+            self.durations += 1
+            self.duration += (seconds - self.duration) / min(self.durations, REMEMBERED_RUNS)
+
+    def figures(self) -> JobFigures:
+        """Return an immutable copy of the statistics."""
+        return JobFigures(
+            self.completed,
+            self.failed,
+            wait=self.wait if self.waits else None,
+            duration=self.duration if self.durations else None,
+            last_completed=self.last_completed,
+            is_failing=self.failing is not None,
+        )

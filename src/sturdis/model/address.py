@@ -1,0 +1,483 @@
+"""Addresses of Redis: redis://, rediss:// with TLS, and unix:// with a socket's path."""
+
+import ipaddress
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
+
+from sturdis.errors import UsageError
+from sturdis.text.invocation import sturdis
+from sturdis.text.redaction import without_passwords as without_passwords  # noqa: PLC0414  public here
+
+DEFAULT_PORT = 6379
+MAX_PORT = 65_535
+
+LOOPBACK = ("127.0.0.1", "::1", "localhost")
+"""Host names and addresses of the loopback interface."""
+
+FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… over TLS, or unix://[USER@]/PATH[?db=DB]"
+"""The forms of an address, for help."""
+
+PASSWORD_VARIABLE = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
+"""Variable with the default password; redis-cli reads it too."""
+
+TARGET_VARIABLE = "STURDIS_TARGET"
+"""Variable with the default target; `up` sets it for the command that it runs."""
+
+URL_VARIABLE = "REDIS_URL"
+"""Variable with the application's server; the fallback target of read-only commands."""
+
+APPLICATION_PASSWORD_VARIABLE = "REDIS_PASSWORD"  # noqa: S105  its name, not its value
+"""Variable with an application's password, where its URL has none."""
+
+SENTINELS_VARIABLE = "REDIS_SENTINELS"
+"""Variable with the sentinels that an application asks for the master: HOST:PORT,…"""
+
+MASTER_NAME_VARIABLE = "REDIS_MASTER_NAME"
+"""Variable with the name of the master in the sentinels' configuration."""
+
+_TLS_SCHEMES = ("rediss", "valkeys")
+_SOCKET_SCHEMES = ("unix", "redis+unix", "redis+socket", "valkey+unix")
+SCHEMES = ("redis", "valkey", *_TLS_SCHEMES, *_SOCKET_SCHEMES)
+
+
+@dataclass(frozen=True)
+class Tls:
+    """The PEM files of a TLS connection, and how the server's certificate is verified.
+
+    See docs/decisions/clients.md#tls-and-passwords.
+
+    Args:
+        ca: Authorities to trust, besides those of this machine.
+        cert: The client's certificate.
+        key: Its key; None: in the same file.
+        server_name: The name that the server's certificate must have; None: the host's.
+        insecure: Accept any certificate.
+    """
+
+    ca: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    server_name: str | None = None
+    insecure: bool = False
+
+
+NO_FILES = Tls()
+
+
+@dataclass(frozen=True)
+class Address:
+    """The address of a Redis, with credentials. Its text never contains the password."""
+
+    host: str
+    port: int = DEFAULT_PORT
+    db: int = 0
+    username: str | None = field(default=None, repr=False)
+    password: str | None = field(default=None, repr=False)
+    """Bytes that are not UTF-8 are kept as surrogate escapes."""
+    password_offered: bool = False
+    """Whether the password comes from the environment, and is dropped if the server has none."""
+    path: str = ""
+    """A Unix socket, instead of host and port."""
+    tls: Tls | None = None
+    """TLS settings; None for a plain connection."""
+    is_of_db: bool = field(default=False, compare=False)
+    """Whether a database was named, even 0. Commands then cover only that database."""
+    lone_user: bool = field(default=False, compare=False)
+    """Whether `username` stood before the @ without a password.
+
+    ioredis reads such a word as the user, redis-cli as the password. While this is set, the word
+    is a secret, and the text of the address omits it.
+    """
+    family: int | None = field(default=None, compare=False)
+    """ioredis' `family` option: 4 or 6 for the IP version, 0 for both. Sturdis tries both."""
+    provider: str = field(default="", compare=False, repr=False)
+    """The key of the managed provider, if the user or INFO named one; see `providers.of`."""
+
+    def reaches(self, host: str, port: int) -> bool:
+        """Return whether this is the address of `host`:`port`, by any name of this machine."""
+        same = self.host == host or (self.host in LOOPBACK and host in LOOPBACK)
+        return same and self.port == port and not self.path
+
+    @property
+    def named_db(self) -> int | None:
+        """The database that the address names; None if it covers all."""
+        return self.db if self.is_of_db or self.db else None
+
+    def with_db(self, db: int | None) -> "Address":
+        """Return the address with another database; None: unchanged."""
+        return self if db is None else replace(self, db=db, is_of_db=True)
+
+    def without_db(self) -> "Address":
+        """Return the address without a database, so that commands cover all databases."""
+        return replace(self, db=0, is_of_db=False)
+
+    def without_login(self) -> "Address":
+        """Return the address without credentials and database."""
+        anonymous = replace(self, username=None, password=None, lone_user=False)
+        return replace(anonymous, db=0, is_of_db=False, password_offered=False)
+
+    def with_lone_word_as_user(self) -> "Address":
+        """Treat the word in `WORD@host` as the user name, which may then be printed."""
+        return replace(self, lone_user=False)
+
+    def with_lone_word_as_password(self) -> "Address":
+        """Treat the word in `WORD@host`, if there is one, as the default user's password."""
+        if not self.lone_user:
+            return self
+        return replace(
+            self, username=None, password=self.username, password_offered=False, lone_user=False
+        )
+
+    def __str__(self) -> str:
+        username = None if self.lone_user else self.username
+        user = f"{quote(username, safe='', errors='surrogateescape')}@" if username else ""
+        if self.path:
+            db = f"?db={self.db}" if self.db else ""
+            return f"unix://{user}{quote(self.path, errors='surrogateescape')}{db}"
+        scheme = "rediss" if self.tls else "redis"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        db = f"/{self.db}" if self.db else ""
+        return f"{scheme}://{user}{host}:{self.port}{db}"
+
+
+@dataclass(frozen=True)
+class Sentinels:
+    """The sentinels that monitor a master, and the master's name in their configuration."""
+
+    master_name: str
+    addresses: tuple[Address, ...]
+    """The sentinels' addresses, without a password: they use the servers' password."""
+
+    def __str__(self) -> str:
+        return ",".join(f"{sentinel.host}:{sentinel.port}" for sentinel in self.addresses)
+
+
+class _InvalidError(Exception):
+    """Why a text is not an address. It quotes nothing of the text, which may hold a password."""
+
+
+_ANY_SCHEME = "|".join(map(re.escape, sorted(SCHEMES, key=len, reverse=True)))
+_SCHEME = re.compile(rf"(?:({_ANY_SCHEME}|tcp)://|(unix):(?=/))", re.IGNORECASE)
+_BROKEN_SCHEME = re.compile(rf"(?:{_ANY_SCHEME})\s*[:;]*\s*[/\\]", re.IGNORECASE)
+_QUOTES = {'"': '"', "'": "'", "`": "`", "\u201c": "\u201d", "\u2018": "\u2019"}
+_QUERY = re.compile(r"\?(?=[^@]*$|(?:[^@?]*&)?(?:\w*[pP]assword|username|\w+Name|path)=)")
+"""The start of the options. Another ? before an @ is part of a password."""
+_HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")
+_FILE_NAME = re.compile(r"[^@:]*\.(?:ya?ml|json|conf|env|rdb|aof)|\.\.?(?:/.*)?|~.*")
+
+
+def parse(text: str, *, origin: str = "") -> Address:
+    """Parse an address in any form that ioredis or redis-cli accepts.
+
+    Args:
+        text: The address, possibly with the quotes and white space of a .env file.
+        origin: Where the text came from, for errors: "REDIS_URL", "--target".
+
+    Raises:
+        UsageError: `usage.address`. The message omits the text, which may contain a password.
+    """
+    try:
+        return _parse(_clean(text))
+    except _InvalidError as error:
+        raise _refusal(str(error), origin) from None
+
+
+def has_scheme(word: str) -> bool:
+    """Return whether a word begins with a Redis scheme, and so is meant as an address."""
+    scheme = _SCHEME.match(_clean(word).lstrip("".join(_QUOTES)))
+    return scheme is not None and scheme[0].lower() != "tcp://"
+
+
+def covering(printed: str, databases: Collection[int] = ()) -> str:
+    """Return a target URL that covers all of `databases`, dropping its database if needed.
+
+    Empty `databases` means all. A target that is no URL, such as a placeholder, is unchanged.
+    """
+    if not has_scheme(printed):
+        return printed
+    server = parse(printed).with_lone_word_as_user()  # it was printed, so it is no password
+    return (
+        printed if not server.is_of_db or {*databases} == {server.db} else str(server.without_db())
+    )
+
+
+def resembles_address(word: str) -> bool:
+    """Return whether a word without a Redis scheme was most likely meant as an address.
+
+    It has a mistyped scheme, or ends in a port after a login, an IP address or a dotted host.
+    """
+    place = r"(?:.*@[\w.-]+|localhost|[\w-]+(?:\.[\w-]+)+|\[[0-9a-f:]+\]):[0-9]{2,5}(?:/[0-9]+)?"
+    mistyped = rf"(?:{_ANY_SCHEME})(?:[:;]+[/\\]|//).*"
+    return re.fullmatch(rf"{place}|{mistyped}", _clean(word), re.IGNORECASE) is not None
+
+
+def from_host_and_port(host: str | None, port: str | None) -> str:
+    """Return the address that REDIS_HOST and REDIS_PORT name; either may be unset.
+
+    Kubernetes sets REDIS_PORT to tcp://IP:PORT in every pod of a namespace that has a Service
+    named redis. Its IP counts only without REDIS_HOST. A REDIS_HOST with a port keeps that.
+
+    Raises:
+        UsageError: `usage.address`.
+    """
+    host, port = _clean(host or ""), _clean(port or "")
+    if "://" in port:
+        service = parse(port, origin="REDIS_PORT")
+        host, port = host or service.host, str(service.port)
+    try:
+        number = _port(port)
+    except _InvalidError as error:
+        raise _refusal(str(error), "REDIS_PORT") from None
+    host = f"[{host}]" if _is_ipv6(host) else host or "localhost"
+    if not (_SCHEME.match(host) or host.startswith("/")):
+        host = f"redis://{host}"
+    if not parse(host, origin="REDIS_HOST").path:
+        prefix, login, place, query = _split_url(host)
+        endpoint, slash, db = place.partition("/")
+        if not re.search(r":[0-9]+$", endpoint):
+            return f"{prefix}{login}{endpoint.removesuffix(':')}:{number}{slash}{db}{query}"
+    return host
+
+
+def _clean(text: str) -> str:
+    """Strip the spaces, quotes and comment that surround a value in a .env file."""
+    text = re.sub(r"\s+#[^@]*$", "", text.lstrip("\ufeff")).strip()
+    while len(text) > 1 and _QUOTES.get(text[0]) == text[-1]:
+        text = text[1:-1].strip()
+    return text
+
+
+def _parse(text: str) -> Address:
+    if not text:
+        raise _InvalidError("it is empty; perhaps a variable is not set")
+    scheme_match = _SCHEME.match(text)
+    if scheme_match is None:
+        return _parse(_add_scheme(text))
+    scheme, rest = (scheme_match[1] or scheme_match[2]).lower(), text[scheme_match.end() :]
+    if _SCHEME.match(rest):
+        raise _InvalidError("it has two schemes")
+    if scheme in _SOCKET_SCHEMES:
+        return _parse_socket(rest)
+    _, login, place, query = _split_url(text)
+    options = _options(query)
+    endpoint, _, db = place.partition("/")
+    if login.startswith("/"):
+        raise _InvalidError("it has three slashes after the scheme; a socket is unix:///PATH")
+    if "#" in place:
+        raise _InvalidError("it has a # after the host")
+    if options.get("path"):
+        address = Address("", path=_socket_path(options["path"]))
+    else:
+        _check_order(login, endpoint)
+        host, port = _endpoint(endpoint, options)
+        family = {"0": 0, "4": 4, "6": 6}.get(options.get("family", ""))
+        address = Address(host, port, tls=_tls(scheme, options), family=family)
+    return _with_login(address.with_db(_database(db.strip("/"), options)), login, options)
+
+
+def _add_scheme(text: str) -> str:
+    """Return the URL that a text without a scheme stands for."""
+    if text[0] in _QUOTES:
+        raise _InvalidError("it begins with a quote that is not closed")
+    if re.match(r"(?:export\s+)?\w+=.*://", text):
+        raise _InvalidError("it begins with NAME=; give only the value")
+    if re.match(r"(?:redis|valkey)-cli\s|-", text):
+        raise _InvalidError("it is a command line; give only the address")
+    if _BROKEN_SCHEME.match(text) or re.match(r"[^@]*://|[^@:]+//", text):
+        raise _InvalidError(
+            "its scheme is not redis://, rediss://, valkey://, valkeys:// or unix://"
+        )
+    if text.startswith("//"):
+        return f"redis:{text}"
+    if text.startswith("/") or re.fullmatch(r"[^@:]*\.sock", text):
+        path, mark, query = text.partition("?")
+        return f"unix://{quote(path, errors='surrogateescape')}{mark}{query}"
+    if _FILE_NAME.fullmatch(text):
+        raise _InvalidError("it looks like the name of a file")
+    return f"redis://:{text}" if text.isascii() and text.isdigit() else f"redis://{text}"
+
+
+def _split_url(url: str) -> tuple[str, str, str, str]:
+    """Split a URL into `scheme://`, `login@`, `host:port/db` and `?options`.
+
+    The login ends at the last @, so that a password need not escape @, /, ? or #.
+    """
+    scheme, separator, rest = url.partition("://")
+    query = _QUERY.search(rest)
+    end = query.start() if query else len(rest)
+    login, at, place = rest[:end].rpartition("@")
+    return scheme + separator, login + at, place, rest[end:]
+
+
+def _parse_socket(rest: str) -> Address:
+    login = ""
+    if not rest.startswith("/") and "@/" in rest:
+        end = rest.rindex("@/") + 1
+        login, rest = rest[:end], rest[end:]
+    if re.search(r"[?&]password=", login):  # the path would be the rest of that password
+        raise _InvalidError("its options stand before the path; write an @ in a password as %40")
+    if login and "@" in rest and "sock" not in rest:  # the rest of a password, and then a host
+        raise _InvalidError("a socket has no host; write an @ in its path as %40")
+    path, _, query = rest.partition("?")
+    if "#" in path:
+        raise _InvalidError("it has a # in the path; write it as %23")
+    options = _options(query)
+    address = Address("", path=_socket_path(unquote(path, errors="surrogateescape")))
+    return _with_login(address.with_db(_database("", options)), login, options)
+
+
+def _socket_path(path: str) -> str:
+    if not path.startswith("/") or path == "/" or "\0" in path:
+        raise _InvalidError("it needs the full path of the socket: unix:///PATH")
+    return path
+
+
+def _options(query: str) -> Mapping[str, str]:
+    """Return the options of a URL. Like ioredis, callers ignore those that they do not know."""
+    if "#" in query.removesuffix("#"):
+        raise _InvalidError("it has a # in its options; write it as %23")
+    query = query.removeprefix("?").removesuffix("#")
+    options: dict[str, str] = {}
+    for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
+        if options.setdefault(name, value) != value:
+            raise _InvalidError("it has an option twice, with different values")
+        if name != "db" and name.lower() in ("db", "database"):
+            raise _InvalidError("ioredis ignores this spelling of the database; write ?db=NUMBER")
+        if name == "db" and not value:
+            raise _InvalidError("?db= needs a number")
+        if name == "sentinels":
+            raise _InvalidError("?sentinels= is not supported; give the address of one sentinel")
+    return options
+
+
+def _check_order(login: str, endpoint: str) -> None:
+    """Refuse HOST:PORT@PASSWORD, whose password would be printed as the name of the host."""
+    looks_like_server = re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+@|[^:]+:2?63(79|80)@", login)
+    if looks_like_server and not re.search(r":[0-9]+$", endpoint):
+        raise _InvalidError("the host and port stand before the @; they belong after it")
+
+
+def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
+    if re.search(r"[$<{]", text):
+        raise _InvalidError(
+            "its host or port is a placeholder, or a variable that was not expanded"
+        )
+    if "," in text:
+        raise _InvalidError("it has a comma after the host; give one server, and options after a ?")
+    if _is_ipv6(text) and not re.search(r":[0-9]{4}$", text):
+        text = f"[{text}]"
+    match = _HOST_AND_PORT.fullmatch(text)
+    if match is None:
+        raise _InvalidError(
+            "it has several colons after the host; an IPv6 host needs brackets, as in [::1]:6379, "
+            "and a password needs an @ after it"
+        )
+    port = match["port"] or options.get("port", "")
+    if match["ipv6"] is not None:
+        host = match["ipv6"].replace("%25", "%")
+        if not _is_ipv6(host):
+            raise _InvalidError("the host in brackets is not an IPv6 address")
+        number, percent, zone = host.partition("%")
+        return number.lower() + percent + zone, _port(port)
+    host = match["name"] or options.get("host") or ("localhost" if port else "")
+    return _host_name(host), _port(port)
+
+
+def _host_name(host: str) -> str:
+    if not host:
+        raise _InvalidError("it has no host; perhaps a variable is not set")
+    if not is_host_name(host):
+        raise _InvalidError("its host is not a valid name")
+    return host.lower()
+
+
+def is_host_name(text: str) -> bool:
+    """Return whether a text has the form of a host name or an IPv4 address."""
+    try:
+        return re.fullmatch(rb"[\w.-]+", text.encode("idna")) is not None
+    except UnicodeError:
+        return False
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _port(text: str) -> int:
+    if not text:
+        return DEFAULT_PORT
+    if not re.fullmatch(r"[0-9]{1,9}", text):
+        raise _InvalidError("its port is not a number; a password needs an @ and the host after it")
+    if not 0 < int(text) <= MAX_PORT:
+        raise _InvalidError(f"its port is not between 1 and {MAX_PORT}")
+    return int(text)
+
+
+def _database(in_path: str, options: Mapping[str, str]) -> int | None:
+    spellings = [text for text in (in_path, options.get("db")) if text]
+    if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in spellings):
+        hint = "; a socket is written unix:///PATH" if ".sock" in in_path else ""
+        raise _InvalidError(f"its database is not a number{hint}")
+    numbers = set(map(int, spellings))
+    if len(numbers) > 1:
+        raise _InvalidError("its path and ?db= name different databases; clients disagree on that")
+    return numbers.pop() if numbers else None
+
+
+def _tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
+    if options.get("tls", "").lower() in ("false", "0", "no") and scheme not in _TLS_SCHEMES:
+        raise _InvalidError(
+            "ioredis turns TLS on for any value of ?tls=; remove it, or use rediss://"
+        )
+    wanted = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
+    return NO_FILES if wanted or scheme in _TLS_SCHEMES else None
+
+
+def _with_login(address: Address, login: str, options: Mapping[str, str]) -> Address:
+    word, _, secret = login.removesuffix("@").partition(":")
+    word, secret = (unquote(part, errors="surrogateescape") for part in (word, secret))
+    for name, value in (("username", word), ("password", secret)):
+        if value and options.get(name, value) != value:
+            raise _InvalidError(f"it has one {name} before the @ and another in ?{name}=")
+    username, password = word or options.get("username"), secret or options.get("password")
+    if re.search("[\ud800-\udfff]", username or ""):
+        raise _InvalidError("its user is not valid UTF-8")
+    lone = bool(word) and not password and "username" not in options
+    return replace(address, username=username or None, password=password or None, lone_user=lone)
+
+
+def parse_metrics_url(text: str) -> str:
+    """Return the URL of a metrics endpoint if it is valid.
+
+    Raises:
+        UsageError: `usage.address`. The message omits the text, which may contain a password.
+    """
+    try:
+        parts = urlsplit(text)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and not parts.username
+        (parts.hostname or "").encode("idna")
+    except ValueError:
+        is_valid = False
+    if is_valid:
+        return text
+    raise UsageError(
+        "usage.address",
+        "the URL of the metrics is not valid",
+        why="it must be http:// or https:// with a host, and without a user",
+        do=f"{sturdis()} verify TARGET --metrics http://HOST:9121/metrics",
+    )
+
+
+def _refusal(why: str, origin: str) -> UsageError:
+    return UsageError(
+        "usage.address",
+        f"{origin or 'the target'} is not a valid address",
+        why=why,
+        do="use redis://HOST:PORT, or redis://USER@HOST:PORT/DB with REDISCLI_AUTH set",
+    )

@@ -1,0 +1,130 @@
+"""Checks that a manifest matches the files in its folder, so that loading it loses no data.
+
+A server ignores files that its manifest does not name, removes those marked as history, and gives
+its next files the numbers after the manifest's, overwriting what has that name. One wrong byte in a
+manifest, a missing line, or an older manifest beside newer files can therefore cost a whole file.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+
+from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+
+_NAME = re.compile(
+    rb"appendonly\.aof\.(?P<number>[1-9][0-9]{0,17})\.(?P<kind>base|incr)\.(?:rdb|aof)"
+)
+_REDIS_6_BASE = b"appendonly.aof"
+"""Name of the first base file in a folder upgraded from Redis 6."""
+
+
+class FileFacts(Struct, frozen=True):
+    """Size and modification time of a file."""
+
+    size: int
+    """The size in bytes; 0 also for a base file without keys."""
+    modified: int
+    """Modification time in nanoseconds."""
+
+
+class _Numbered(Struct, frozen=True):
+    """A file's kind and sequence number, taken from its name."""
+
+    name: bytes
+    is_base: bool
+    number: int
+
+
+def find_problem(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> str:
+    """Return why a server that follows the manifest would lose data; empty if it would not.
+
+    Args:
+        manifest: The manifest to check.
+        files: Every file in its folder by name, including those that are loaded.
+    """
+    return next(_problems(manifest, files), "")
+
+
+def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[str]:
+    names = [entry.name for entry in manifest.loaded]
+    for name in sorted(set(names)):
+        if names.count(name) > 1:
+            yield f"it names {_text(name)} twice"
+    state = _ServerView(manifest, files)
+    for name in sorted(files):
+        file = _parse_name(name, manifest)
+        if file is None:
+            continue
+        if name in names:
+            if file.number > state.last_number(is_base=file.is_base):
+                yield f"its number for {_text(name)} is too low: a server would overwrite the file"
+        elif state.is_misnamed(file):
+            yield f"it names another file where {_text(name)} belongs"
+        elif files[name].size and not state.is_superseded(file):
+            why = "which holds data: a server would ignore or remove it"
+            yield f"it leaves out {_text(name)}, {why}"
+
+
+class _ServerView:
+    """The manifest as a server interprets it."""
+
+    def __init__(self, manifest: Manifest, files: Mapping[bytes, FileFacts]) -> None:
+        self._files = files
+        self._base = manifest.base
+        self._increments = manifest.increments
+        self._history = {entry.name for entry in manifest.entries if entry.kind is FileKind.HISTORY}
+
+    def last_number(self, *, is_base: bool) -> int:
+        """Return the number that the server's next base or increment follows."""
+        if is_base:
+            return self._base.sequence if self._base else 0
+        return self._increments[-1].sequence if self._increments else 0
+
+    def is_misnamed(self, file: _Numbered) -> bool:
+        """Return whether the manifest lists this sequence number under another file's name."""
+        entries = [self._base] if file.is_base else self._increments
+        return any(entry and entry.sequence == file.number != _number(entry) for entry in entries)
+
+    def is_superseded(self, file: _Numbered) -> bool:
+        """Return whether the loaded files already contain this file's data."""
+        if self._base is None or file.number > self.last_number(is_base=file.is_base):
+            return self._is_from_unfinished_rewrite(file)
+        of_base = _number(self._base)
+        if file.is_base:
+            return file.number < of_base
+        first = self._increments[0].sequence
+        if file.number < of_base <= first:
+            return True
+        # after failed rewrites, the successful one replaced more than one increment
+        written, base = self._files[file.name].modified, self._files[self._base.name].modified
+        return file.number < first and written <= base
+
+    def _is_from_unfinished_rewrite(self, file: _Numbered) -> bool:
+        """Return whether a rewrite was killed after renaming this file, before the new manifest.
+
+        In that case the manifest already lists the increment that the rewrite opened.
+        """
+        named = file.name in self._history
+        return file.is_base and self._base is not None and not named and len(self._increments) > 1
+
+
+def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:
+    """Return a file's number and kind; None if no server would read or remove it."""
+    if match := _NAME.fullmatch(name):
+        return _Numbered(name, match["kind"] == b"base", int(match["number"]))
+    if name == _REDIS_6_BASE:
+        return _Numbered(name, is_base=True, number=1)
+    entry = next((item for item in manifest.entries if item.name == name), None)
+    if entry is None or entry.kind is not FileKind.HISTORY:
+        return None
+    return _Numbered(name, is_base=False, number=entry.sequence)
+
+
+def _number(entry: ManifestEntry) -> int:
+    match = _NAME.fullmatch(entry.name)
+    return int(match["number"]) if match else entry.sequence
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="backslashreplace")

@@ -1,0 +1,82 @@
+"""Types and invariants for a consistent copy of a running server's AOF."""
+
+from msgspec import Struct
+
+from sturdis.errors import DataError, TargetError
+from sturdis.model.aof.manifest import Manifest
+from sturdis.model.servers import Server
+from sturdis.text.invocation import sturdis
+
+
+class AofLocation(Struct, frozen=True):
+    """The location of a running server's AOF, as the server reports it."""
+
+    address: str
+    """The server's address, without the password."""
+    folder: str
+    """The folder with the manifest and the files that it lists."""
+    manifest: str
+    """The manifest's file name."""
+    server: Server
+    """The server's release, with the path of the running binary."""
+
+
+class CopyProgress(Struct, frozen=True):
+    """Progress of a copy: in keys during the rewrite, in bytes while copying."""
+
+    doing: str
+    done: int
+    total: int
+    """0 if unknown."""
+
+
+class Copied(Struct, frozen=True):
+    """A finished, verified copy."""
+
+    address: str
+    folder: str
+    files: tuple[str, ...]
+    size: int
+    """Total bytes."""
+    left_out: int
+    """Bytes of a partial write at the end of the last file, which were not copied."""
+    server: str | None
+    """The server that `up` picks for the copy; None if it is not installed."""
+
+
+def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) -> None:
+    """Check that the rewrite changed the local manifest, so these are the server's files.
+
+    Raises:
+        TargetError: `target.files_elsewhere`.
+    """
+    if before == after:
+        raise files_elsewhere(origin, "the server rewrote its file, and this one did not change")
+
+
+def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
+    """Return the error that the server's files are not accessible here."""
+    return TargetError(
+        "target.files_elsewhere",
+        f"the files of {origin.address} are not accessible in {origin.folder}",
+        why=why,
+        do=f"{sturdis()} copy where that server runs, as a user who may read its files",
+    )
+
+
+def require_kept(copied: Manifest, now: Manifest) -> None:
+    """Check that no file was deleted during the copy.
+
+    A concurrent rewrite is harmless: the files that it replaces are kept until the copy is done.
+
+    Raises:
+        DataError: `data.changed`.
+    """
+    gone = {item.name for item in copied.loaded} - {entry.name for entry in now.entries}
+    if gone:
+        raise DataError(
+            "data.changed",
+            "the append-only file was replaced while it was copied",
+            why=f"the manifest no longer names {b', '.join(sorted(gone)).decode(errors='replace')}",
+            do=f"{sturdis()} copy again, when nothing switches appendonly or aof-disable-auto-gc",
+        )

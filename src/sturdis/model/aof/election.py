@@ -1,0 +1,181 @@
+"""Decides which server becomes master, and whose data may be replaced without a backup.
+
+model/render/scripts/election.awk does the same in pods; one table tests both.
+docs/decisions/sentinel.md#who-is-master.
+
+A member is a server of the Sentinel group. Its stamp is a counter stored with its data, which shows
+how far replication had come; stamp.py explains term, sequence and lineage.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Literal, TypeVar, get_args
+
+from msgspec import Struct, structs
+
+from sturdis.model.aof.stamp import Stamp
+from sturdis.text import units
+
+State = Literal["whole", "empty", "repaired", "damaged", "unseen"]
+
+Place = TypeVar("Place")
+
+MAJORITY = 2
+"""How many members with intact data can elect a master without the third."""
+
+
+class Holding(Struct, frozen=True):
+    """The state of one member's data. Only "whole" data has all writes up to its position."""
+
+    state: State
+    stamp: Stamp | None = None
+    """The last position stamp in its files; None if there is none."""
+    after: int = 0
+    """Bytes of writes in its increments after the stamp, or all of them if there is none."""
+    is_exact: bool = True
+    """False if its base may contain further writes, so that `after` is a lower bound."""
+    written: int = 0
+    """Unix time at which its files were last modified."""
+    was_master: bool = False
+    """Whether it was master. Its writes after the stamp may then exist on no other member."""
+    problem: str = ""
+    """Why it is damaged or unseen."""
+
+    @property
+    def stamped(self) -> tuple[int, int]:
+        """The term and sequence of its stamp; zeros without one."""
+        return (self.stamp.term, self.stamp.sequence) if self.stamp else (0, 0)
+
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """Term, sequence, and bytes after the stamp."""
+        return (*self.stamped, self.after)
+
+    def __str__(self) -> str:
+        if self.state in ("empty", "unseen"):
+            return f"{self.state}: {self.problem}" if self.problem else self.state
+        term, sequence = self.stamped
+        reach = f"term {term}, stamp {sequence}" if self.stamp else "no recorded position"
+        more = f", then {units.human_bytes(self.after)} of writes" if self.after else ""
+        return f"{self.state}, {reach}{more}" + (f": {self.problem}" if self.problem else "")
+
+
+def parse_holding(line: str) -> Holding:
+    """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
+    word, *fields = line.split() or [""]
+    state = next((known for known in get_args(State) if known == word), None)
+    match fields:
+        case [*numbers, history] if state and all(map(str.isdecimal, numbers)):
+            with suppress(ValueError):
+                term, sequence, after, exact, written = map(int, numbers)
+                stamp = Stamp(term, sequence, history) if sequence else None
+                return Holding(state, stamp, after, bool(exact), written)
+    return Holding("unseen", problem=f"its script printed {line!r}")
+
+
+def as_damaged(holding: Holding, problem: str) -> Holding:
+    """Return a copy marked as damaged: no server loads it, and earlier writes may be missing."""
+    return structs.replace(holding, state="damaged", problem=problem)
+
+
+def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
+    """Return the index of the member that is furthest along; None if that is uncertain.
+
+    Args:
+        holdings: The data of each member.
+        named: The last master according to the sentinels, which wins a tie.
+    """
+    non_empty = [number for number, holding in enumerate(holdings) if holding.state != "empty"]
+    if not non_empty:
+        return named or 0
+    foreign_members = foreign(holdings)
+    intact = [
+        member
+        for member in non_empty
+        if holdings[member].state == "whole" and member not in foreign_members
+    ]
+    if not intact:
+        return (
+            non_empty[0]
+            if [holdings[number].state for number in non_empty] == ["repaired"]
+            else None
+        )
+    best = _furthest(holdings, intact, named)
+    doubts = foreign_members | {
+        member for member in non_empty if _may_be_further(holdings[member], holdings[best])
+    }
+    return best if not doubts or len(set(intact) - doubts) >= MAJORITY else None
+
+
+def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
+    """Return the master that the sentinels name; None if none of them names one.
+
+    The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
+    sentinels decide, and then the first. model/render/scripts/master.sh does the same in pods.
+
+    Args:
+        views: Each sentinel's `config-epoch`, and the master that it gives to clients.
+    """
+    if not views:
+        return None
+    return max(views, key=lambda view: (view[0], views.count(view)))[1]
+
+
+def foreign(holdings: Sequence[Holding]) -> set[int]:
+    """Return the members whose data may come from another deployment.
+
+    If lineages differ, that is every member outside the lineage that two intact members share.
+    """
+    stamped = {
+        member: holding.stamp.lineage for member, holding in enumerate(holdings) if holding.stamp
+    }
+    lineages = {number: lineage for number, lineage in stamped.items() if lineage}
+    if len(set(lineages.values())) <= 1:
+        return set()
+    intact = Counter(
+        lineage for member, lineage in lineages.items() if holdings[member].state == "whole"
+    )
+    return {number for number, lineage in lineages.items() if intact[lineage] < MAJORITY}
+
+
+def describe(holdings: Sequence[Holding]) -> list[str]:
+    """Return a line for each member."""
+    foreign_members = foreign(holdings)
+    return [
+        f"{holding}; it began in another deployment than the data of another server"
+        if number in foreign_members
+        else str(holding)
+        for number, holding in enumerate(holdings)
+    ]
+
+
+def _furthest(holdings: Sequence[Holding], whole: Sequence[int], named: int | None) -> int:
+    ranked = sorted(
+        whole,
+        key=lambda member: (holdings[member].stamped, member == named, holdings[member].written),
+        reverse=True,
+    )
+    first = holdings[ranked[0]]
+    if first.stamp is None and not first.is_exact:  # its increments begin at an unknown point
+        return ranked[0]
+    return max(ranked, key=lambda number: holdings[number].position)
+
+
+def _may_be_further(member: Holding, best: Holding) -> bool:
+    if member.state == "whole":
+        return member.stamp is None and not member.is_exact and best.stamp is not None
+    return member.stamp is None or member.position > best.position
+
+
+def covers(source: Stamp | None, member: Holding) -> bool:
+    """Return whether intact data stamped `source` is known to have all writes of `member`."""
+    if member.state == "empty":
+        return True
+    if member.state != "whole" or member.stamp is None or source is None:
+        return False
+    shared = {source.parent: source.branch, source.history: source.sequence}
+    reach = shared.get(member.stamp.history, 0)
+    if member.is_exact and not member.after:
+        return member.stamp.sequence <= reach
+    return member.stamp.sequence < reach and not member.was_master

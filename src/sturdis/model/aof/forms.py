@@ -1,0 +1,274 @@
+"""Detects data that Redis 7 would not load from a folder, and says how to convert it.
+
+A server still running on the folder is handled first: its memory may hold data that no file has.
+"""
+
+import itertools
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from sturdis.errors import DataError
+from sturdis.model.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
+from sturdis.model.commands import PLAIN, Commands, shell_command
+
+USUAL = f"{FOLDER}/{MANIFEST}"
+"""Path of the manifest with the default appenddirname and appendfilename."""
+
+
+class FolderServer(Struct, frozen=True):
+    """A server that runs in a data folder."""
+
+    pid: int
+    address: str = ""
+    """Its address; empty if unknown."""
+    is_contained: bool = False
+    """Whether it has its own network namespace, as in a container."""
+    has_file: bool = False
+    """Whether it writes an append-only file."""
+    keys: int | None = None
+    """Keys in its first database; None if it does not report them."""
+
+
+class StoredData(Struct, frozen=True):
+    """A snapshot or an AOF found in a folder."""
+
+    name: str
+    """Path relative to the folder; for a multi-part AOF, that of the manifest."""
+    written: int
+    """Unix time of the last write, or of the start of a snapshot; 0 if unknown."""
+    keys: int | None = None
+    """Keys in the first database of a snapshot; None if unknown."""
+    began_empty: int = 0
+    """Unix time at which a server created this AOF empty; 0 if it did not, or rewrote it since."""
+
+    @property
+    def is_snapshot(self) -> bool:
+        """Whether this is an RDB snapshot."""
+        return self.name.endswith(".rdb")
+
+    @property
+    def is_led(self) -> bool:
+        """Whether this is a multi-part AOF, with a manifest."""
+        return self.name.endswith(".manifest")
+
+
+class FolderSurvey(Struct, frozen=True):
+    """The contents of a data folder, and the server that runs on it."""
+
+    folder: str
+    """The folder's path, for messages."""
+    names: frozenset[str]
+    data: tuple[StoredData, ...]
+    """The snapshots and AOFs in the folder, newest first."""
+    server: FolderServer | None
+    hidden: tuple[int, ...]
+    """PIDs of other users' servers, whose folders this user cannot see."""
+    copy: str
+    """An unused path next to the folder, for a backup."""
+
+    @property
+    def newest(self) -> StoredData | None:
+        """The data that was written last; None if there is none."""
+        return self.data[0] if self.data else None
+
+    def free_copy(self, name: str) -> str:
+        """Return a free path in the folder for a copy of the file `name`."""
+        free = next(copy for copy in copy_names(name) if copy not in self.names)
+        return f"{self.folder.rstrip('/')}/{free}"
+
+    def find(self, name: str) -> StoredData | None:
+        """Return the snapshot or AOF of that name; None if there is none."""
+        return next((item for item in self.data if item.name == name), None)
+
+
+def copy_names(path: str) -> Iterator[str]:
+    """Yield an endless sequence of names for a copy next to `path`."""
+    yield f"{path}.copy"
+    yield from (f"{path}.copy-{number}" for number in itertools.count(2))
+
+
+def refuse_running(found: FolderSurvey, again: str) -> None:
+    """Refuse a folder with a running server; `again` is the command to type once it has stopped.
+
+    Raises:
+        DataError: `data.locked`.
+    """
+    if found.server is not None:
+        raise DataError(
+            "data.locked",
+            f"{found.folder} is in use by a running server",
+            why=f"{describe(found)}; data only in its memory is lost when it stops",
+            do=f"{save_first(found)}\n{again}    then",
+        )
+
+
+def describe(found: FolderSurvey) -> str:
+    """Describe the server on the folder, and whether the snapshot there has more keys."""
+    server, snapshot = found.server, found.find(SNAPSHOT)
+    if server is None:
+        return ""
+    where = f" at {server.address}" if server.address else ""
+    description = f"process {server.pid} serves from it{where}"
+    if server.has_file:
+        return description
+    description += ", without an append-only file"
+    if server.keys is None or snapshot is None or snapshot.keys is None:
+        return description
+    description += f"; it has {server.keys} keys, and {SNAPSHOT} {snapshot.keys}"
+    return (
+        f"{description}, so it may have started empty"
+        if server.keys < snapshot.keys
+        else description
+    )
+
+
+def save_first(found: FolderSurvey) -> str:
+    """Return the commands that make the server persist all its data, without losing a file.
+
+    With SAVE, a server that started empty would overwrite a good snapshot. Enabling the AOF keeps
+    the snapshot but replaces an older AOF, so the folder is copied first.
+    """
+    server = found.server
+    if server is None:
+        return ""
+    commands = Commands(address=server.address or "ADDRESS")
+    if not server.has_file and not server.is_contained:
+        switch_on = commands.sturdis("doctor", "--append-only")
+        return f"{switch_on}    writes all its data into the folder; stop the server only then"
+    enter = f"nsenter -t {server.pid} -n " if server.is_contained else ""
+    check = f"{enter}{commands.redis('info', 'persistence')}"
+    if server.has_file:
+        write = f"{enter}{commands.redis('bgrewriteaof')}"
+    else:  # -L: the targets of symlinks would be replaced too
+        copy = shell_command("cp", "-aL", found.folder, found.copy)
+        write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
+    return (
+        f"{write}    writes all its data into the folder\n"
+        f"{check}    says aof_rewrite_in_progress:0 when that is done; stop the server only then"
+    )
+
+
+def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
+    """Refuse data that a server would ignore and start empty, or would convert.
+
+    Only for a folder without a manifest at `USUAL`: data in other forms is not used beside one.
+    `then` is what to type after the conversion; by default, `up`.
+
+    Raises:
+        DataError: `data.single_file`, `data.rdb_only`, or `data.manifest` where a server has given
+            its append-only file other names.
+    """
+    newest = found.newest
+    if newest is None or not found.names & {SINGLE_FILE, SNAPSHOT}:
+        return
+    if newest.is_led:
+        raise _custom_name_error(found, newest)
+    then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
+    steps = f"{conversion(found.folder, newest)} && {then}"
+    do = f"{look_first(found)}\n{steps}    with Redis 7 or newer"
+    if newest.name == SNAPSHOT and SINGLE_FILE not in found.names:
+        raise DataError(
+            "data.rdb_only",
+            f"{found.folder} holds a snapshot and no append-only file",
+            why=f"with appendonly yes a server does not load {SNAPSHOT}: it would start empty",
+            do=do,
+        )
+    older = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
+    raise DataError(
+        "data.single_file",
+        f"{found.folder} holds an append-only file of Redis before 7.0",
+        why=f"{SINGLE_FILE} is one file; since 7.0 it is several, led by a manifest"
+        + (f"; {newest.name} is newer than {older}, by their times" if older else ""),
+        do=do,
+    )
+
+
+def _custom_name_error(survey: FolderSurvey, newest: StoredData) -> DataError:
+    folder = survey.folder.rstrip("/")
+    aof_directory, _, name = newest.name.partition("/")
+    copy = shell_command("cp", "-a", f"{folder}/{aof_directory}", f"{folder}/{FOLDER}")
+    if name != MANIFEST:
+        renamed = shell_command("mv", f"{folder}/{FOLDER}/{name}", f"{folder}/{USUAL}")
+        copy = f"{copy} && {renamed}"
+    return DataError(
+        "data.manifest",
+        f"{survey.folder} has its append-only file under another name",
+        why=f"{newest.name} is newer than {SNAPSHOT if SNAPSHOT in survey.names else SINGLE_FILE}: "
+        "its server has an appenddirname or appendfilename of its own",
+        do=f"{look_first(survey)}\n{copy}    gives a copy of it the usual name; then run this "
+        "again",
+    )
+
+
+def look_first(found: FolderSurvey) -> str:
+    """Return advice for the case that a server runs on the folder but cannot be seen."""
+    hidden_note = ", or it is that of another user: process " if found.hidden else ""
+    hidden_note += ", ".join(map(str, found.hidden))
+    return (
+        "no running server is seen on it. If there is one in a container or on another machine"
+        f"{hidden_note}, its memory may hold newer data: copy the folder, type CONFIG SET "
+        "appendonly yes there, stop it when its INFO says aof_rewrite_in_progress:0, and look "
+        "again. If there is none:"
+    )
+
+
+def conversion(folder: str, data: StoredData) -> str:
+    """Return the command that converts a snapshot or single-file AOF, and keeps the original."""
+    folder = folder.rstrip("/")
+    base = f"{SINGLE_FILE}.1.base.{'rdb' if data.is_snapshot else 'aof'}"
+    copy = shell_command("cp", f"{folder}/{data.name}", f"{folder}/{FOLDER}/{base}")
+    line = f"echo 'file {base} seq 1 type b' > {shell_command(f'{folder}/{USUAL}')}"
+    return f"{shell_command('mkdir', f'{folder}/{FOLDER}')} && {copy} && {line}"
+
+
+def newer_beside(found: FolderSurvey) -> str:
+    """Return a warning if other data is newer than the AOF or has its own manifest, else "".
+
+    A server with both enabled writes a snapshot at shutdown, which then equals the AOF.
+    """
+    newest = found.newest
+    if newest is None or found.find(USUAL) is None:
+        return ""
+    if newest.name == USUAL:
+        manifests = (item.name for item in found.data if item.is_led and item.name != USUAL)
+        other_manifest = next(manifests, "")
+        return (
+            other_manifest
+            and f"{other_manifest} lists other data, from a server with another appendfilename"
+        )
+    return (
+        f"{newest.name} is newer than {FOLDER}: it is the same if the last server on the folder "
+        "kept both; if that ran with appendonly no, it holds what was written since"
+    )
+
+
+def passed_over(found: FolderSurvey) -> StoredData | None:
+    """Return the snapshot that a server with `appendonly yes` ignored at its start, if any."""
+    file, snapshot = found.find(USUAL), found.find(SNAPSHOT)
+    if file is None or snapshot is None or not snapshot.keys:
+        return None
+    return snapshot if 0 < snapshot.written < file.began_empty else None
+
+
+def take_snapshot(found: FolderSurvey, snapshot: StoredData) -> str:
+    """Return the command that replaces the AOF with a snapshot, and keeps the old AOF.
+
+    No server may run on the folder.
+    """
+    aside = shell_command("mv", f"{found.folder.rstrip('/')}/{FOLDER}", found.copy)
+    return f"{aside} && {conversion(found.folder, snapshot)}"
+
+
+def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
+    """Return the error that `snapshot` is newer than the AOF, with a command to choose either."""
+    aside = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
+    return DataError(
+        "data.newer_snapshot",
+        f"{found.folder} holds two states of its data",
+        why=f"{snapshot.name} is newer than {FOLDER}, and holds something else: a server ran with "
+        "appendonly no since, and one with appendonly yes would load the older data",
+        do=f"choose one, then run this again; the other is kept as {found.copy}\n"
+        f"{take_snapshot(found, snapshot)}    takes the newer\n"
+        f"{aside}    takes the older",
+    )

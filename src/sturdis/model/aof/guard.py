@@ -1,0 +1,246 @@
+"""The check before a server starts: truncate the AOF's incomplete tail, or refuse to start.
+
+Only the remains of an interrupted write are truncated, after the last complete unit of the last
+file: at most `MAX_CUT` bytes, plus one incomplete command. Any other damage is refused with advice,
+and the data is left untouched: docs/decisions/persistence.md#guard.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec import Struct
+
+from sturdis.errors import DataError
+from sturdis.model.aof import consistency
+from sturdis.model.aof import manifest as manifests
+from sturdis.model.aof.consistency import FileFacts
+from sturdis.model.aof.manifest import Manifest, ManifestError
+from sturdis.model.aof.scan import Scan, Tail
+from sturdis.model.commands import PLAIN, shell_command
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+MAX_CUT = 1 << 20
+"""Most bytes of commands or zeros truncated without asking; BullMQ's longest MULTI had 247 KB."""
+
+FOLDER = "appendonlydir"
+CUT_FOLDER = "cut"
+"""Subfolders of the data folder: the AOF, and the tails that the guard truncated."""
+
+KEPT_FOLDER = "kept"
+"""Subfolder of a Sentinel member's data folder: copies of data that a full resync replaced."""
+
+MOST_KEPT = 3
+KEPT_SHARE = 4
+"""Older copies are deleted beyond `MOST_KEPT`, or beyond 1/`KEPT_SHARE` of the disk."""
+
+REPAIRED = "repaired.json"
+"""The record of a finished repair, next to the files that it wrote."""
+
+MANIFEST = "appendonly.aof.manifest"
+SINGLE_FILE = "appendonly.aof"
+SNAPSHOT = "dump.rdb"
+"""Redis' default names for the manifest, the single-file AOF before 7.0, and the RDB."""
+
+_STALE = re.compile(r"temp-(rewriteaof-.*\.aof|.*\.rdb|.*\.manifest)")
+"""Temporary files of a rewrite or snapshot, before they are renamed."""
+
+
+class CutTail(Struct, frozen=True):
+    """The tail that is truncated from a file."""
+
+    file: str
+    offset: int
+    """The new size of the file, in bytes."""
+    size: int
+    """Bytes removed."""
+    tail: Tail
+
+
+class GuardResult(Struct, frozen=True):
+    """The changes that the guard made before a start."""
+
+    cut: CutTail | None
+    kept: str
+    """Path of the saved tail; empty if nothing was truncated."""
+    removed: tuple[str, ...]
+    """Temporary files that a killed server left."""
+
+
+def stale(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the names of temporary files, which only a running server uses."""
+    return tuple(sorted(name for name in names if _STALE.fullmatch(name)))
+
+
+def read_manifest(path: str, text: bytes) -> Manifest:
+    """Read the manifest at `path`.
+
+    Raises:
+        DataError: `data.manifest`.
+    """
+    try:
+        return manifests.parse(text)
+    except ManifestError as error:
+        raise DataError(
+            "data.manifest",
+            f"the manifest {path} cannot be read",
+            why=f"line {error.line}: {error.problem}",
+            do="correct that line: `file NAME seq NUMBER type b` for the base, `type i` for each "
+            f"increment, in the order of their numbers; or {_repair(path.rpartition('/')[0])}; "
+            f"then {sturdis()} up",
+        ) from error
+
+
+def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
+    """Refuse a custom `appendfilename`: that server would not read a new manifest.
+
+    Args:
+        folder: The folder of the AOF.
+        names: The files in it.
+        do: The advice, with {} for the command that gives the manifest its default name.
+
+    Raises:
+        DataError: `data.manifest`.
+    """
+    for name in sorted(names):
+        if name.endswith(".manifest") and not name.startswith("temp-"):
+            raise DataError(
+                "data.manifest",
+                f"the manifest in {folder} is called {name}",
+                why=f"the server that wrote it has another appendfilename than {SINGLE_FILE}",
+                do=do.replace(
+                    "{}", shell_command("mv", f"{folder}/{name}", f"{folder}/{MANIFEST}"), 1
+                ),
+            )
+
+
+def missing_manifest(folder: str, names: Collection[str]) -> DataError:
+    """Return the error that AOF files exist without a manifest."""
+    return DataError(
+        "data.manifest",
+        f"{folder} holds an append-only file without its manifest",
+        why=f"{MANIFEST} is missing beside {', '.join(sorted(names)[:3])}: a server would start "
+        "empty and write into them",
+        do=f"put {MANIFEST} back, or {_repair(folder)}; or move these files away to start empty; "
+        f"then {sturdis()} up",
+    )
+
+
+def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -> None:
+    """Refuse a manifest that lists a missing file.
+
+    Raises:
+        DataError: `data.missing_file`.
+    """
+    missing = [item.name for item in manifest.loaded if item.name not in present]
+    if missing:
+        shown = ", ".join(name.decode(errors="replace") for name in missing)
+        raise DataError(
+            "data.missing_file",
+            f"{folder} lacks what its manifest names",
+            why=f"missing: {shown}; no server loads the rest without it",
+            do=f"put it back from a copy of the folder, or {_repair(folder)}; then {sturdis()} up",
+        )
+
+
+def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, FileFacts]) -> None:
+    """Refuse the manifest at `path` if loading it would lose data.
+
+    Raises:
+        DataError: `data.manifest`.
+    """
+    if problem := consistency.find_problem(manifest, files):
+        raise DataError(
+            "data.manifest",
+            f"the manifest {path} does not fit the files beside it",
+            why=problem,
+            do=f"{_repair(path.rpartition('/')[0])}, or put it back from a copy of the folder; "
+            f"then {sturdis()} up",
+        )
+
+
+NO_RDB = "it does not begin as an RDB does; emptied, it would load as if it held nothing"
+
+
+def lost_base(path: str, why: str = NO_RDB) -> DataError:
+    """Return the error that a base is corrupt; one without an RDB header would load as empty."""
+    return DataError(
+        "data.corrupt",
+        f"the base {path} is damaged",
+        why=why,
+        do="put it back from a copy of the folder, or "
+        f"{_repair(path.rpartition('/')[0])}; then {sturdis()} up",
+    )
+
+
+def newer_base(folder: str, why: str) -> DataError:
+    """Return the error that a base uses an unknown format; it may well be intact."""
+    return DataError(
+        "data.newer_server",
+        f"the base in {folder} was written by a newer server",
+        why=f"{why}; nothing was changed",
+        do="run the command again with --server PATH, naming the release that wrote it; if that "
+        "does not load it either, upgrade Sturdis, or put the base back from a copy of the folder",
+    )
+
+
+def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | None:
+    """Return the tail to truncate from the file at `path`; None if the file is intact.
+
+    Args:
+        path: The file's path, for messages.
+        scan: The result of scanning it.
+        last: Whether it is the last file that is loaded.
+        torn: Bytes of one incomplete command at its end. They do not count against `MAX_CUT`: a
+            value can be large, and that write was never acknowledged.
+
+    Raises:
+        DataError: `data.corrupt`, `data.torn_earlier` or `data.long_tail`.
+    """
+    if scan.tail is Tail.NONE:
+        return None
+    if scan.tail is Tail.CORRUPT:
+        raise _refuse_truncation(
+            "data.corrupt", path, scan, "no interrupted write explains what follows"
+        )
+    if not last:
+        why = f"it ends with {scan.tail.value}, and no server loads the files after it"
+        raise _refuse_truncation("data.torn_earlier", path, scan, why)
+    if scan.excess - torn > MAX_CUT:
+        why = f"more than {units.human_bytes(MAX_CUT)} is not cut unasked: {scan.tail.value}"
+        raise _refuse_truncation("data.long_tail", path, scan, why)
+    return CutTail(path, scan.safe_end, scan.excess, scan.tail)
+
+
+def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
+    fault_note = (
+        f"; the first byte that does not fit is {scan.fault}" if scan.fault < scan.size else ""
+    )
+    aof_directory, _, name = path.rpartition("/")
+    cut_directory = f"{_data_folder_of(aof_directory)}/{CUT_FOLDER}"
+    backup = f"{cut_directory}/{name}.{scan.size}"
+    truncate = " && ".join(
+        shell_command(*words)
+        for words in (
+            ("mkdir", "-p", cut_directory),
+            ("mkdir", backup),  # fails the second time, before the copy would be overwritten
+            ("cp", path, backup),
+            ("truncate", "-c", "-s", str(scan.safe_end), path),
+        )
+    )
+    return DataError(
+        code,
+        f"{path} is whole up to byte {scan.safe_end}, and {units.human_bytes(scan.excess)} follow",
+        why=f"{why}{fault_note}",
+        do=f"{_repair(path.rpartition('/')[0])} shows what of it can be kept, and asks; or lose "
+        f"what follows with `{truncate}`, which keeps a copy; then {sturdis()} up",
+    )
+
+
+def _repair(aof_directory: str) -> str:
+    """Return the command that repairs the data directory that holds `aof_directory`."""
+    return PLAIN.sturdis("repair", _data_folder_of(aof_directory))
+
+
+def _data_folder_of(aof_directory: str) -> str:
+    return aof_directory.removesuffix(FOLDER).rstrip("/") or "."

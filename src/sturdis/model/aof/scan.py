@@ -1,0 +1,307 @@
+"""Finds the valid prefix of an AOF, and classifies the bytes after it, in one streaming pass.
+
+The safe end is the end of the last complete unit: an annotation, a command, or a transaction from
+MULTI to EXEC. A file truncated there loads, and so do later appends. If it is truncated elsewhere,
+a server may take later writes for part of the open transaction:
+docs/decisions/persistence.md#guard.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+
+from msgspec import Struct
+
+from sturdis.model.aof import resp
+
+FAST_FROM = 1 << 20
+"""File size in bytes from which compiling the fast pattern pays off."""
+
+
+NAME_BYTES = 20
+"""Bytes of a command's name that suffice to identify it."""
+
+
+class Tail(Enum):
+    """The kind of bytes after the safe end."""
+
+    NONE = "nothing"
+    TORN_COMMAND = "the beginning of a command"
+    OPEN_TRANSACTION = "a transaction without its EXEC"
+    NULS = "zero bytes, as a power cut leaves them"
+    CORRUPT = "bytes that an interrupted write does not explain"
+
+
+class Scan(Struct, frozen=True):
+    """The result of scanning one file. Offsets are in bytes from its start."""
+
+    size: int
+    safe_end: int
+    tail: Tail
+    fault: int
+    """Offset of the first invalid byte; the size, if the file is merely truncated."""
+
+    @property
+    def excess(self) -> int:
+        """The number of bytes after the safe end."""
+        return self.size - self.safe_end
+
+    def behind(self, start: int) -> "Scan":
+        """Return this result with its offsets shifted by `start` bytes."""
+        return Scan(start + self.size, start + self.safe_end, self.tail, start + self.fault)
+
+
+LONGEST = 512 << 20
+"""The default `proto-max-bulk-len`: the longest argument that servers accept, in bytes."""
+
+
+class Run(Struct, frozen=True):
+    """The result of scanning up to the first command that a server would reject."""
+
+    scan: Scan
+    command: int
+    """Offset of the command in which the scan stopped."""
+    in_transaction: bool
+    """Whether that command is inside a transaction."""
+
+
+def run(
+    chunks: Iterable[bytes],
+    arities: Mapping[bytes, int],
+    is_other: Callable[[bytes], bool] = lambda _name: False,
+) -> Run:
+    """Scan like `scan`, but also check names and arities, and stop at the first invalid byte.
+
+    Args:
+        chunks: The content, in chunks of any size.
+        arities: The arity of each upper-case command name, as COMMAND reports it: the number of
+            words, or its minimum if negative. An argument longer than `LONGEST` is invalid.
+        is_other: Returns whether a name that `arities` lacks is a command nevertheless. It gets the
+            first `NAME_BYTES` of the name, in upper case.
+    """
+    scanner = _Scanner(arities, is_other)
+    for chunk in chunks:
+        scanner.feed(chunk)
+        if scanner.stopped:
+            break
+    return Run(scanner.judge(), scanner.command, scanner.in_transaction)
+
+
+def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
+    """Scan a file that arrives in chunks of any size.
+
+    Memory use is two chunks, or the longest argument if that is larger.
+
+    Args:
+        chunks: The bytes.
+        strict: Also reject wrong bytes that servers ignore: a CR or LF between values.
+    """
+    scanner = _Scanner(strict=strict)
+    for chunk in chunks:
+        scanner.feed(chunk)
+    return scanner.judge()
+
+
+def torn_bytes(chunks: Iterable[bytes]) -> int:
+    """Return the size of the incomplete command at the end of `chunks`."""
+    scanner = _Scanner(strict=False)
+    for chunk in chunks:
+        scanner.feed(chunk)
+    return scanner.torn_bytes
+
+
+class _FaultError(Exception):
+    """An invalid byte at file offset `at`."""
+
+    def __init__(self, at: int) -> None:
+        super().__init__(at)
+        self.at = at
+
+
+class _IncompleteError(Exception):
+    """The buffer ends inside a line or an argument, which needs `wanted` bytes in all."""
+
+    def __init__(self, wanted: int) -> None:
+        super().__init__(wanted)
+        self.wanted = wanted
+
+
+class _Scanner:
+    def __init__(
+        self,
+        arities: Mapping[bytes, int] | None = None,
+        is_other: Callable[[bytes], bool] | None = None,
+        *,
+        strict: bool = True,
+    ) -> None:
+        self._count_line = resp.COUNT if strict else resp.READ_COUNT
+        self._length_line = resp.LENGTH if strict else resp.READ_LENGTH
+        self._separator = None if strict else resp.READ_SEPARATOR
+        self._arities = arities
+        self._is_other = is_other
+        self._short: re.Pattern[bytes] | None = None
+        self._size = 0
+        self._start = 0
+        """File offset of the buffer; everything before it has been scanned."""
+        self._buffer: list[bytes] = []
+        self._wanted = 1
+        self.command = 0
+        """The offset of the current command. The next three attributes describe it too."""
+        self._count = 0
+        self._missing = 0
+        self._name: bytes | None = None
+        self.in_transaction = False
+        self._annotation_at: int | None = None
+        """Offset of the first annotation inside the transaction."""
+        self._safe_end = 0
+        self._fault: int | None = None
+        self._only_nuls = True
+        """Whether all bytes from the fault on are NUL."""
+
+    @property
+    def stopped(self) -> bool:
+        """Whether an invalid byte was found."""
+        return self._fault is not None
+
+    @property
+    def torn_bytes(self) -> int:
+        """The size of the incomplete last command."""
+        return self._size - self.command if self._missing else 0
+
+    def feed(self, chunk: bytes) -> None:
+        """Scan the next bytes of the file."""
+        self._size += len(chunk)
+        if self._fault is not None:
+            self._only_nuls = self._only_nuls and not chunk.strip(b"\0")
+            return
+        self._buffer.append(chunk)
+        if self._size - self._start >= self._wanted:
+            self._read(b"".join(self._buffer))
+
+    def _read(self, buffer: bytes) -> None:
+        at = 0
+        try:
+            while True:
+                if self._missing:
+                    at = self._read_arguments(buffer, at)
+                    self._end_command(buffer, at)
+                else:
+                    at = self._skip_short_commands(buffer, at)
+                    at = self._read_header(buffer, at)
+        except _IncompleteError as short:
+            self._buffer = [buffer[at:]]
+            self._wanted = short.wanted
+            self._start += at
+        except _FaultError as fault:
+            self._buffer = []
+            self._fault = fault.at
+            self._only_nuls = not buffer[max(0, fault.at - self._start) :].strip(b"\0")
+
+    def _skip_short_commands(self, buffer: bytes, at: int) -> int:
+        if self._size < FAST_FROM:
+            return at
+        if self._short is None:
+            names = None if self._arities is None else tuple(self._arities.items())
+            self._short = resp.short_commands(names)
+        match = self._short.match(buffer, at)
+        end = at if match is None else match.end()
+        if end > at:
+            self._advance_safe_end(end)
+        return end
+
+    def _read_header(self, buffer: bytes, at: int) -> int:
+        """Consume an annotation, or the header of a command."""
+        if buffer[at : at + 1] == b"#":
+            end = self._match_line(resp.ANNOTATION, buffer, at).end()
+            if self.in_transaction and self._annotation_at is None:
+                self._annotation_at = self._start + at
+            self._advance_safe_end(end)
+            return end
+        count = self._match_line(self._count_line, buffer, at)
+        self.command, self._count, self._name = self._start + at, int(count[1]), None
+        self._missing = self._count
+        return count.end()
+
+    def _read_arguments(self, buffer: bytes, at: int) -> int:
+        """Consume the complete arguments of the current command."""
+        missing, length_at = self._missing, self._length_line.match
+        while missing and (length := length_at(buffer, at)):
+            end = length.end() + int(length[1])
+            if buffer[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(
+                buffer, end
+            ):
+                break
+            if self._name is None:
+                name_end = min(end, length.end() + NAME_BYTES)
+                self._name = buffer[length.end() : name_end].upper()
+            at = end + 2
+            missing -= 1
+        self._missing = missing
+        return at
+
+    def _is_tolerated_terminator(self, buffer: bytes, at: int) -> bool:
+        """Return whether servers accept these two bytes in place of an argument's CRLF."""
+        return self._separator is not None and self._separator.match(buffer, at) is not None
+
+    def _end_command(self, buffer: bytes, at: int) -> None:
+        if self._missing:
+            length = self._match_line(self._length_line, buffer, at)
+            end = length.end() + int(length[1])
+            ending = buffer[end : end + 2]
+            if self._arities is not None and int(length[1]) > LONGEST:
+                raise _FaultError(self._start + at)
+            is_short = len(ending) == 1 and self._is_tolerated_terminator(ending + b"\n", 0)
+            if is_short or resp.CRLF.startswith(ending):
+                raise _IncompleteError(end + 2 - at)
+            raise _FaultError(self._start + end + (ending[:1] == b"\r"))
+        is_known = self._arities is None or self._has_valid_arity(self._arities)
+        if not is_known or resp.is_never_written(self._name or b""):
+            raise _FaultError(self.command)
+        if self._name in (b"MULTI", b"EXEC"):
+            if self.in_transaction == (self._name == b"MULTI"):
+                raise _FaultError(self.command)
+            self.in_transaction = not self.in_transaction
+            self._annotation_at = None
+        self._advance_safe_end(at)
+
+    def _has_valid_arity(self, arities: Mapping[bytes, int]) -> bool:
+        name = self._name or b""
+        words = arities.get(name)
+        if words is None:
+            return self._is_other is not None and self._is_other(name)
+        return self._count == words or self._count >= -words > 0
+
+    def _advance_safe_end(self, end: int) -> None:
+        if not self.in_transaction:
+            self._safe_end = self._start + end
+
+    def _match_line(self, kind: re.Pattern[bytes], buffer: bytes, at: int) -> re.Match[bytes]:
+        match = kind.match(buffer, at)
+        if match is not None:
+            return match
+        beginning = resp.BEGINNINGS[kind].match(buffer, at)
+        valid_end = at if beginning is None else beginning.end()
+        if valid_end == len(buffer):
+            raise _IncompleteError(valid_end - at + 1)
+        raise _FaultError(self._start + valid_end)
+
+    def judge(self) -> Scan:
+        """Return the result, after the whole file was fed."""
+        corrupt_at = self._find_corruption()
+        if corrupt_at is not None:
+            return Scan(self._size, self._safe_end, Tail.CORRUPT, corrupt_at)
+        if self._fault is not None:
+            return Scan(self._size, self._safe_end, Tail.NULS, self._fault)
+        tail = Tail.OPEN_TRANSACTION if self.in_transaction else Tail.TORN_COMMAND
+        if self._safe_end == self._size:
+            tail = Tail.NONE
+        return Scan(self._size, self._safe_end, tail, self._size)
+
+    def _find_corruption(self) -> int | None:
+        """Return the offset of damage that an interrupted last write cannot explain, if any."""
+        if self._annotation_at is not None:  # a transaction is written at once, within one second
+            return self._annotation_at
+        if self._fault is not None:
+            return None if self._only_nuls else self._fault
+        inside = resp.COMMAND_INSIDE.search(b"".join(self._buffer)) if self._missing else None
+        return None if inside is None else self._start + inside.start() + len(resp.CRLF)

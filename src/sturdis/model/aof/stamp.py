@@ -1,0 +1,77 @@
+"""The position stamp: how far along the replication history a server's data is.
+
+An append-only file stores no replication offset. So the master is given a small function library
+whose last line is a counter. The library is replicated, appended and rewritten like any data, and
+is cut off where the file is. It is no key, and FLUSHALL leaves it.
+docs/decisions/sentinel.md#positions.
+"""
+
+import re
+
+from msgspec import Struct, structs
+
+from sturdis.model import formats
+
+LIBRARY = "sturdis_position"
+
+CODE = f"#!lua name={LIBRARY}\nredis.register_function('{LIBRARY}', function() return 1 end)"
+"""The library without its stamp; a server refuses one that has no function."""
+
+PREFIX = f"-- sturdis-position {formats.FIRST}"
+"""Begins the line of the stamp."""
+
+HISTORY_DIGITS = 12
+"""Length of the shortened replication ID."""
+
+LIBRARY_BYTES = 256 << 10
+"""How much of a base is searched for the stamp: function libraries precede all keys."""
+
+NO_PARENT = "0"
+
+READ = ("FUNCTION", "LIST", "LIBRARYNAME", LIBRARY, "WITHCODE")
+
+_LINE = re.compile(rb"%b (\d+) (\d+) ([0-9a-f.]+) ([0-9a-f.]+) (\d+)" % PREFIX.encode())
+
+
+class Stamp(Struct, frozen=True, order=True):
+    """A point in the replication history; the greater of two is further along."""
+
+    term: int
+    """Grows with each new master: the Unix time of its first stamp, or the last term plus 1."""
+    sequence: int
+    """Counts the stamps, across terms."""
+    history: str
+    """LINEAGE.ID: the shortened replication IDs of the first master ever, and of this one."""
+    parent: str = NO_PARENT
+    """The `history` that this one branched off."""
+    branch: int = 0
+    """The last `sequence` of the parent that this history contains."""
+
+    @property
+    def lineage(self) -> str:
+        """Identifies the deployment; stamps of two lineages cannot be compared."""
+        return self.history.rpartition(".")[0]
+
+    @property
+    def code(self) -> str:
+        """The library with this stamp, for FUNCTION LOAD REPLACE."""
+        return f"{CODE}\n{PREFIX} {' '.join(map(str, structs.astuple(self)))}"
+
+
+def parse(text: bytes) -> Stamp | None:
+    """Return the first stamp in `text`; None if there is none."""
+    match = _LINE.search(text)
+    if match is None:
+        return None
+    return Stamp(int(match[1]), int(match[2]), match[3].decode(), match[4].decode(), int(match[5]))
+
+
+def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
+    """Return the stamp that a master writes after `last`; `now` is the Unix time."""
+    short_id = replication_id[:HISTORY_DIGITS]
+    history = f"{last.history.partition('.')[0] if last else short_id}.{short_id}"
+    if last is None:
+        return Stamp(now, 1, history)
+    if last.history == history:
+        return structs.replace(last, sequence=last.sequence + 1)
+    return Stamp(max(now, last.term + 1), last.sequence + 1, history, last.history, last.sequence)

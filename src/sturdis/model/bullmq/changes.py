@@ -1,0 +1,73 @@
+"""Works out from a queue's events which jobs have changed, and what became of each."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from sturdis.model.bullmq.events import ENDS, MOVES, Event, order
+from sturdis.model.bullmq.text import to_bytes, to_text
+
+
+class Change(Struct, omit_defaults=True, gc=False):
+    """The net effect of consecutive events on one job, and the job as it was read after them."""
+
+    id: str
+    event: str
+    """The id of the last event."""
+    state: str
+    """The kind of the last event, one of `events.MOVES`; or `prioritized`, if it was seen there."""
+    added: str = ""
+    """The id of the event that added the job, if included. In Bull it may be a retry."""
+    detail: str = ""
+    fields: dict[str, str] | None = None
+    """The job's hash; None if it was not read or was already deleted."""
+    parts: dict[str, list[str]] | None = None
+    """The job's extra keys, such as its logs, by their field names in an export."""
+    place: str | None = None
+    """Its score, which is empty in a list; None if it was not seen in its state."""
+
+
+def fold(events: Iterable[Event], *, is_bull: bool = False, details: bool = True) -> list[Change]:
+    """Merge events into one change per job, in the order of their last events.
+
+    A new job that reuses an id gets its own change. `details` can be as large as the stream.
+    """
+    changes: list[Change] = []
+    by_id: dict[bytes, Change] = {}
+    for event in events:
+        if event.job is None or not (event.kind in MOVES or event.kind in ("added", "stalled")):
+            continue
+        change = by_id.get(event.job)
+        is_added = event.kind == "added"
+        if is_bull and event.kind in ("waiting", "delayed"):
+            is_added = change is None or change.state in ENDS
+        # A restore writes no `added`, and may use the id of a job that has just completed.
+        has_completed = change is not None and change.state == "completed"
+        if change is None or is_added or (has_completed and event.kind != "removed"):
+            change = Change(to_text(event.job), event.id, "waiting", event.id if is_added else "")
+            by_id[event.job] = change
+            changes.append(change)
+        change.event = event.id
+        if event.kind == "removed" and change.state == "completed":
+            continue  # record that it ran, not that it was removed
+        change.state = event.kind if event.kind in MOVES else "waiting"
+        change.detail = to_text(event.detail) if details else ""
+    return sorted(changes, key=lambda change: order(change.event))
+
+
+def of_older_jobs(changes: Iterable[Change], until: str = "") -> tuple[dict[str, Change], set[str]]:
+    """Return the last change of each job that existed at the event `until`, and the reused ids."""
+    last: dict[str, Change] = {}
+    reused: set[str] = set()
+    for change in changes:
+        if order(change.added) > order(until):
+            reused.add(change.id)
+        elif change.id not in reused:
+            last[change.id] = change
+    return last, reused
+
+
+def ended(events: Iterable[Event]) -> frozenset[bytes]:
+    """Return the jobs from before some events that have finished or were removed in them."""
+    last, _reused = of_older_jobs(fold(events, details=False))
+    return frozenset(to_bytes(job) for job, change in last.items() if change.state in ENDS)

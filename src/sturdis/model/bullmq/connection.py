@@ -1,0 +1,459 @@
+"""The connection that BullMQ's producers and workers need, ready to paste.
+
+Its settings keep jobs going while the server restarts or moves: docs/workers.md#the-connection.
+"""
+
+import json
+import re
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from sturdis.model.address import (
+    APPLICATION_PASSWORD_VARIABLE,
+    MASTER_NAME_VARIABLE,
+    NO_FILES,
+    SENTINELS_VARIABLE,
+    URL_VARIABLE,
+    Address,
+    Sentinels,
+    Tls,
+)
+from sturdis.model.commands import shell_command
+
+RETRY_SECONDS = 0.5
+"""Longest pause between two attempts to reconnect. BullMQ's own grows to 20 s."""
+
+CONNECT_SECONDS = 2
+"""Connect timeout. The old address of a pod that has moved drops packets instead of refusing."""
+
+SILENT_SECONDS = 15
+"""Socket timeout for a reply: docs/decisions/clients.md#silent-connections."""
+
+SCRIPT_MARGIN = 5
+"""Seconds that the socket timeout adds to the longest script that the sentinels tolerate."""
+
+COMPLETED_KEPT = 1_000
+"""The `removeOnComplete` count in the generated code."""
+
+FAILED_KEPT_DAYS = 30
+"""The `removeOnFail` age in the generated code. Someone may still want to retry a failed job."""
+
+USERNAME_VARIABLE = "REDIS_USERNAME"
+"""The generated code reads the user name from this variable if it might really be a password."""
+
+
+class Login(Struct, frozen=True):
+    """The server that an application connects to. It never contains the password."""
+
+    address: Address
+    needs_password: bool = False
+    secret: str = ""
+    """The Kubernetes Secret with the password; empty outside Kubernetes."""
+    secret_key: str = ""
+    sentinels: Sentinels | None = None
+    """The sentinels, if any. `address` is then their current master."""
+    open_sentinels: bool = False
+    """Whether the sentinels were seen to need no login, whatever the master needs."""
+    cluster: tuple[Address, ...] = ()
+    """Seed nodes, if the server is a Redis Cluster."""
+    notes: tuple[str, ...] = ()
+    """Warnings for the user, such as what could not be seen of the server."""
+    is_assumed: bool = False
+    """Whether the topology could not be determined, so that a single server is assumed."""
+    longest_script: int = 0
+    """Seconds for which the deployment's sentinels let a master be busy; 0: none, or not known."""
+
+    @property
+    def silent_seconds(self) -> int:
+        """The socket timeout. It must outlast a script, or the client would send it again."""
+        return max(SILENT_SECONDS, self.longest_script + SCRIPT_MARGIN)
+
+    @property
+    def topology(self) -> str:
+        """`single`, `sentinel`, `cluster` or `unknown`."""
+        if self.is_assumed:
+            return "unknown"
+        return "sentinel" if self.sentinels else "cluster" if self.cluster else "single"
+
+
+TYPESCRIPT = """\
+import {{ Queue, Worker }} from 'bullmq'; // {releases}
+
+const connection = {{
+{place}
+  maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
+  retryStrategy: (times = 1) => Math.min(times * 50, {retry}), // BullMQ's waits up to 20 s
+  connectTimeout: {connect}, // a server that has moved may never answer at its old address
+  socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
+  // {left}
+  reconnectOnError: (error = new Error()) => ({is_left} ? 2 : false),
+}};
+
+const queue = new Queue('myqueue', {{ connection }});
+const worker = new Worker('myqueue', async (job) => job.data, {{
+  connection,
+  removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
+}});
+worker.on('error', console.error);
+"""
+"""Template of the Node code. Types come from default values, so it is valid JavaScript too."""
+
+CLUSTER_TYPESCRIPT = """\
+import {{ Queue, Worker }} from 'bullmq'; // {releases}
+import {{ Cluster }} from 'ioredis';
+
+const nodes = [
+{nodes}
+];
+const connection = new Cluster(nodes, {{
+  clusterRetryStrategy: (times) => Math.min(times * 50, {retry}),{lookup}
+  redisOptions: {{{login}
+    maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
+    connectTimeout: {connect}, // a server that has moved may never answer at its old address
+    socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
+  }},
+}});
+
+// The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+const prefix = '{{myqueue}}';
+const queue = new Queue('myqueue', {{ connection, prefix }});
+const worker = new Worker('myqueue', async (job) => job.data, {{
+  connection,
+  prefix,
+  removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
+}});
+worker.on('error', console.error);
+"""
+
+KEEP_HOST_NAMES = """
+  dnsLookup: (host, done) => done(null, host), // certificates name hosts, not IP addresses"""
+
+DIRECTLY = {
+    "releases": "not 6.0.7 to 6.3.2: workers hang after an outage",
+    "left": "if the server has become read-only: reconnect, and send the command again",
+    "is_left": "error.message.includes('READONLY')",
+}
+"""Parts of `TYPESCRIPT` for one server."""
+
+BY_SENTINELS = {
+    "releases": "5.81.3 or newer, not 6.0.7 to 6.3.2: workers hang",
+    "left": "no longer master, or no replica follows it yet: reconnect, and send it again",
+    "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
+}
+"""Parts of `TYPESCRIPT` for a master behind Sentinel: docs/workers.md#sentinel."""
+
+PYTHON = """\
+from bullmq import Queue, Worker
+from redis.asyncio import Redis
+from redis.asyncio.retry import Retry
+{imports}from redis.backoff import ExponentialBackoff
+from redis.exceptions import {errors}
+
+{definitions}
+def connection() -> Redis:
+    # waits for Redis instead of giving up, and {comment}
+{client}
+{place}
+        decode_responses=True,
+        socket_connect_timeout={connect},
+        socket_timeout={silent},  # an idle worker blocks for up to 10 s
+        socket_keepalive=True,
+        retry=Retry(ExponentialBackoff(cap={retry}, base=0.05), retries=-1),
+        retry_on_error=[{errors}],
+    )
+
+
+async def process(job, token):
+    return job.data
+
+
+# inside your event loop; each needs its own connection
+queue = Queue("myqueue", {{"connection": connection()}})
+worker = Worker("myqueue", process, {{
+    "connection": connection(),
+    "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
+}})
+"""
+
+CLUSTER_PYTHON = """\
+from bullmq import Queue, Worker
+from redis.asyncio.cluster import ClusterNode, RedisCluster
+from redis.asyncio.retry import Retry
+from redis.backoff import ExponentialBackoff
+
+
+def connection() -> RedisCluster:
+    return RedisCluster(
+        startup_nodes=[
+{nodes}
+        ],{login}
+        decode_responses=True,
+        socket_connect_timeout={connect},
+        socket_timeout={silent},  # an idle worker blocks for up to 10 s
+        socket_keepalive=True,
+        retry=Retry(ExponentialBackoff(cap={retry}, base=0.05), retries=120),  # outlasts a failover
+    )
+
+
+async def process(job, token):
+    return job.data
+
+
+# The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+prefix = "{{myqueue}}"
+# inside your event loop; each needs its own connection
+queue = Queue("myqueue", {{"connection": connection(), "prefix": prefix}})
+worker = Worker("myqueue", process, {{
+    "connection": connection(),
+    "prefix": prefix,
+    "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
+}})
+"""
+
+OF_SENTINELS = """\
+
+class MasterConnection({base}):
+    async def send_packed_command(self, *command, **options):
+        await self.connect()  # asks the sentinels; redis-py alone repeats it at the old address
+        await super().send_packed_command(*command, **options)
+
+"""
+"""The connection class that `PYTHON` needs with Sentinel: docs/workers.md#sentinel."""
+
+
+def typescript(login: Login) -> str:
+    """Return the connection for BullMQ 5 and 6 with ioredis: strict TypeScript and an ES module."""
+    limits = {
+        "retry": round(1000 * RETRY_SECONDS),
+        "connect": 1000 * CONNECT_SECONDS,
+        "silent": 1000 * login.silent_seconds,
+        "completed": COMPLETED_KEPT,
+        "failed": FAILED_KEPT_DAYS,
+    }
+    credentials = _node_credentials(login)
+    tls = login.address.tls or NO_FILES
+    reads_files = bool(tls.ca or tls.cert)
+    head = "import { readFileSync } from 'node:fs';\n" if reads_files else ""
+    options = _endpoint_options(login, _js_string) | credentials
+    if login.address.family is not None:
+        options["family"] = str(login.address.family)
+    if login.address.tls:
+        options["tls"] = _node_tls(login.address.tls)
+    if login.cluster:
+        return head + CLUSTER_TYPESCRIPT.format(
+            **limits,
+            releases=DIRECTLY["releases"],
+            nodes="\n".join(f"  {_node_endpoint(node)}," for node in login.cluster),
+            lookup=KEEP_HOST_NAMES if login.address.tls else "",
+            login="".join(f"\n    {name}: {value}," for name, value in options.items()),
+        )
+    if login.sentinels:
+        options = _node_sentinel_options(login.sentinels, login, credentials) | options
+    return head + TYPESCRIPT.format(
+        **limits,
+        **BY_SENTINELS if login.sentinels else DIRECTLY,
+        place="\n".join(f"  {name}: {value}," for name, value in options.items()),
+    )
+
+
+def javascript(login: Login) -> str:
+    """Return the same as `typescript`, without the defaults that only give types."""
+    return typescript(login).replace("(times = 1)", "(times)").replace(" = new Error())", ")")
+
+
+def commonjs(login: Login) -> str:
+    """Return the same as `javascript`, with `require` for `import`."""
+    imports = re.compile(r"^import (\{.*?\}) from ('.*?');", re.MULTILINE)
+    return imports.sub(r"const \1 = require(\2);", javascript(login))
+
+
+def _node_endpoint(address: Address) -> str:
+    return f"{{ host: {_js_string(address.host)}, port: {address.port} }}"
+
+
+def _node_credentials(login: Login) -> dict[str, str]:
+    options = {}
+    if user := login.address.username:
+        is_secret = login.address.lone_user
+        options["username"] = f"process.env.{USERNAME_VARIABLE}" if is_secret else _js_string(user)
+    if login.needs_password:
+        options["password"] = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
+    return options
+
+
+def _node_tls(tls: Tls) -> str:
+    files = {"ca": tls.ca, "cert": tls.cert, "key": tls.key or tls.cert}
+    options = [f"{name}: readFileSync({_js_string(file)})" for name, file in files.items() if file]
+    if tls.server_name:
+        options.append(f"servername: {_js_string(tls.server_name)}")
+    if tls.insecure:
+        options.append("rejectUnauthorized: false")
+    return f"{{ {', '.join(options)} }}" if options else "{}"
+
+
+def _node_sentinel_options(
+    sentinels: Sentinels, login: Login, credentials: dict[str, str]
+) -> dict[str, str]:
+    """Return the options of ioredis that name the sentinels, as code."""
+    listed = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
+    options = {"sentinels": f"[\n{listed}  ]", "name": _js_string(sentinels.master_name)}
+    if not login.open_sentinels:
+        options |= {f"sentinel{name.title()}": value for name, value in credentials.items()}
+    if login.address.tls:
+        options |= {"enableTLSForSentinelMode": "true", "sentinelTLS": _node_tls(login.address.tls)}
+    max_delay_ms = round(1000 * RETRY_SECONDS)
+    return options | {
+        "sentinelRetryStrategy": f"(times = 1) => Math.min(times * 50, {max_delay_ms})"
+    }
+
+
+ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
+"""Errors that redis-py retries. It would retry ReadOnlyError at the same address, which
+is wrong after a failover by sentinels: docs/workers.md#sentinel."""
+
+OF_PYTHON = {"path": "unix_socket_path"}
+"""Options that redis-py calls by another name than ioredis."""
+
+
+def python(login: Login) -> str:
+    """Return the connection for the Python BullMQ 3."""
+    limits = {
+        "retry": RETRY_SECONDS,
+        "connect": CONNECT_SECONDS,
+        "silent": login.silent_seconds,
+        "completed": COMPLETED_KEPT,
+        "failed": FAILED_KEPT_DAYS,
+    }
+    options = (
+        _endpoint_options(login, _py_string)
+        | _python_credentials(login)
+        | _python_tls(login.address.tls)
+    )
+    if login.sentinels:
+        options.pop("ssl", None)  # the class of the connection decides that
+    lines = [f"        {OF_PYTHON.get(name, name)}={value}," for name, value in options.items()]
+    if login.cluster:
+        nodes = (
+            f"            ClusterNode({_py_string(node.host)}, {node.port}),"
+            for node in login.cluster
+        )
+        login_lines = "".join(f"\n{line}" for line in lines)
+        code = CLUSTER_PYTHON.format(**limits, nodes="\n".join(nodes), login=login_lines)
+    else:
+        code = PYTHON.format(**limits, **_python_client(login), place="\n".join(lines))
+    return f"import os\n\n{code}" if "os.environ" in code else code
+
+
+def _python_client(login: Login) -> dict[str, str]:
+    """Return the parts of `PYTHON` that differ with sentinels."""
+    if login.sentinels is None:
+        return {
+            "imports": "",
+            "definitions": "",
+            "client": "    return Redis(",
+            "comment": "reconnects if the server has become read-only",
+            "errors": ", ".join(sorted((*ERRORS, "ReadOnlyError"))),
+        }
+    base = f"SentinelManaged{'SSL' if login.address.tls else ''}Connection"
+    return {
+        "imports": f"from redis.asyncio.sentinel import Sentinel, {base}\n",
+        "definitions": OF_SENTINELS.format(base=base),
+        "client": _sentinels_in_python(login.sentinels, login),
+        "comment": "asks the sentinels for the next master",
+        "errors": ", ".join(ERRORS),
+    }
+
+
+def _python_credentials(login: Login) -> dict[str, str]:
+    options = {}
+    if user := login.address.username:
+        variable = f'os.environ.get("{USERNAME_VARIABLE}")'
+        options["username"] = variable if login.address.lone_user else _py_string(user)
+    if login.needs_password:
+        options["password"] = f'os.environ["{APPLICATION_PASSWORD_VARIABLE}"]'
+    return options
+
+
+def _python_tls(tls: Tls | None) -> dict[str, str]:
+    if tls is None:
+        return {}
+    files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
+    options = {"ssl": "True"} | {name: _py_string(file) for name, file in files.items() if file}
+    if tls.insecure:
+        options["ssl_cert_reqs"] = '"none"'
+    if tls.insecure or tls.server_name:  # redis-py can only compare the host's name
+        options["ssl_check_hostname"] = "False"
+    return options
+
+
+def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
+    """Return the Python code that creates a Sentinel client, up to the connection options."""
+    listed = "".join(
+        f"        ({_py_string(node.host)}, {node.port}),\n" for node in sentinels.addresses
+    )
+    settings = {} if login.open_sentinels else _python_credentials(login)
+    settings |= _python_tls(login.address.tls) | {"socket_timeout": str(CONNECT_SECONDS)}
+    options = ", ".join(f'"{name}": {value}' for name, value in settings.items())
+    return f"""\
+    sentinels = [
+{listed}    ]
+    settings = {{{options}}}
+    return Sentinel(sentinels, sentinel_kwargs=settings).master_for(
+        {_py_string(sentinels.master_name)},
+        connection_class=MasterConnection,"""
+
+
+def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
+    """Return the options of ioredis that name one server and its database, as code."""
+    address = login.address
+    if login.sentinels or login.cluster:
+        endpoint = {}
+    elif address.path:
+        endpoint = {"path": quoted(address.path)}
+    else:
+        endpoint = {"host": quoted(address.host), "port": str(address.port)}
+    return endpoint | ({"db": str(address.db)} if address.db else {})
+
+
+def variables(login: Login) -> str:
+    """Return the address as variables: for a shell, or for the containers of workers."""
+    if not login.secret:
+        lines = [f"{URL_VARIABLE}={shell_command(str(login.address))}"]
+        if login.sentinels:
+            name = shell_command(login.sentinels.master_name)
+            lines = [f"{SENTINELS_VARIABLE}={login.sentinels}", f"{MASTER_NAME_VARIABLE}={name}"]
+        if login.cluster:
+            lines.insert(0, "# a node of a Redis Cluster, which needs a Cluster client")
+        if login.needs_password:
+            lines.append(
+                f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE has the password'
+            )
+        return "\n".join(lines) + "\n"
+    endpoint = {URL_VARIABLE: str(login.address)}
+    if login.sentinels:
+        endpoint = {SENTINELS_VARIABLE: str(login.sentinels)}
+        endpoint[MASTER_NAME_VARIABLE] = login.sentinels.master_name
+    entries = "".join(
+        f"  - name: {name}\n    value: {_py_string(text)}\n" for name, text in endpoint.items()
+    )
+    return f"""\
+env:
+{entries}  - name: {APPLICATION_PASSWORD_VARIABLE}
+    valueFrom:
+      secretKeyRef: {{name: {login.secret}, key: {login.secret_key}}}
+"""
+
+
+def _py_string(text: str) -> str:
+    """Return text as a Python string literal."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _js_string(text: str) -> str:
+    """Return text as a single-quoted JavaScript string literal."""
+    return "'" + _py_string(text)[1:-1].replace("'", "\\'") + "'"

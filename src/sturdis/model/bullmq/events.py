@@ -1,0 +1,108 @@
+"""The events of a queue: the entries of BullMQ's stream, and what Bull publishes."""
+
+import json
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Reply
+
+ENDS = frozenset({"completed", "failed", "removed"})
+"""Events after which a job is not expected to run. Only a job's last attempt writes `failed`."""
+
+MOVES = ENDS | {"active", "delayed", "waiting", "waiting-children"}
+"""Events that say which state a job is in afterwards."""
+
+
+class Event(Struct, frozen=True, gc=False):
+    """An event of BullMQ or Bull."""
+
+    id: str
+    """`MS-NUMBER`, by the server's clock. For Bull, it is the time at which it was received."""
+    kind: str
+    job: bytes | None
+    fields: Mapping[bytes, bytes]
+
+    @property
+    def time_ms(self) -> int:
+        """The Unix time of the event, in ms."""
+        return int(self.id.partition("-")[0])
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether its values were too large for the server to send, and have only their start."""
+        return b"sturdis:cut" in self.fields
+
+    @property
+    def detail(self) -> bytes:
+        """The return value, the reason of the failure, or when a delayed job is due."""
+        fields = self.fields
+        if self.is_cut and b"returnvalue" in fields:
+            return b"null"  # a worker could not parse the start of a JSON text
+        return (
+            fields.get(b"returnvalue") or fields.get(b"failedReason") or fields.get(b"delay", b"")
+        )
+
+
+def order(event: str) -> tuple[int, ...]:
+    """Return the sort key of an event's id; an empty one comes first."""
+    return tuple(map(int, filter(None, event.split("-"))))
+
+
+def just_before(event_id: str) -> str:
+    """Return the stream id just before `event_id`, for XREAD; `0-0` if `event_id` is empty."""
+    if not event_id:
+        return "0-0"
+    time_ms, number = order(event_id)
+    return f"{time_ms}-{number - 1}" if number else f"{time_ms - 1}-{2**64 - 1}"
+
+
+def just_after(event_id: str) -> str:
+    """Return the stream id just after `event_id`; `-` if `event_id` is empty."""
+    if not event_id:
+        return "-"
+    time_ms, number = order(event_id)
+    return f"{time_ms}-{number + 1}"
+
+
+def parse(entries: Reply) -> list[Event]:
+    """Return the events in a reply to XRANGE; none if the key is not a stream."""
+    events = []
+    for entry in entries if isinstance(entries, tuple) else ():
+        match entry:
+            case (bytes(event_id), tuple(words)):
+                fields = dict(zip(words[::2], words[1::2], strict=True))
+                kind = to_text(fields.get(b"event", b""))
+                events.append(Event(event_id.decode(), kind, fields.get(b"jobId"), fields))
+    return events
+
+
+def parse_published(event_id: str, channel: bytes, message: bytes) -> Event | None:
+    """Parse a Pub/Sub message of Bull. `channel` is the part after `PREFIX:QUEUE:`.
+
+    Bull publishes `waiting` for new, promoted and retried jobs alike, a delayed job without its
+    id, and nothing for a removed one.
+    """
+    name, has_token, _token = channel.partition(b"@")
+    if has_token and name in (b"waiting", b"active", b"stalled"):
+        return Event(event_id, name.decode(), message, {})
+    if channel in (b"paused", b"resumed"):
+        return Event(event_id, channel.decode(), None, {})
+    if channel == b"delayed":
+        return Event(event_id, "delayed", None, {b"delay": message.partition(b".")[0]})
+    if channel not in (b"completed", b"failed"):
+        return None
+    try:
+        values = json.loads(message)
+        job, value = values["jobId"], values.get("val")
+    except (ValueError, TypeError, KeyError):
+        # For a stalled job, Bull's script writes the id into the JSON without escaping it.
+        job, separator, _rest = to_text(message).removeprefix('{"jobId":"').rpartition('", "val": ')
+        if not separator:
+            return None
+        value = "job stalled more than maxStalledCount"
+    text = value if isinstance(value, str) else json.dumps(value)
+    field = b"returnvalue" if channel == b"completed" else b"failedReason"
+    detail = text.encode(errors="replace")
+    return Event(event_id, channel.decode(), to_bytes(str(job)), {field: detail})

@@ -1,0 +1,163 @@
+"""What a team expects of its queues: `--expect QUEUE:KEY=VALUE`, and `expect` in the spec."""
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.errors import UsageError, closest
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.ignore import Rule
+from sturdis.text.units import parse_duration, printable
+
+KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
+
+CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
+"""The values of the keys that take no duration."""
+
+START_SECONDS = 900
+"""How long a worker that starts on demand may take, unless `maxWait` says otherwise."""
+
+EMPTYING = ("drain", "obliterate")
+"""The accidents that `drained=on-purpose` excuses."""
+
+ANY_NAME = ""
+
+_WITH_JOB_NAME = re.compile(r"(?P<queue>.+?):(?P<key>runsEvery)\.(?P<name>.+)=(?P<value>[^=]+)")
+_PLAIN = re.compile(r"(?P<queue>.+):(?P<key>[^:=]+)(?P<name>)=(?P<value>[^=]+)")
+
+
+class Expectation(Struct, frozen=True):
+    """The combined expectations for one queue. Durations are in seconds."""
+
+    max_wait: float | None = None
+    workers: Literal["always", "on-demand", "none"] = "always"
+    tells_any_failure: bool = False
+    runs_every: Mapping[str, float] = {}
+    """The longest time between two completed jobs, by job name or `ANY_NAME`."""
+    is_drained_on_purpose: bool = False
+
+    @property
+    def accepted_wait(self) -> float | None:
+        """Seconds that a job may wait without a finding; None if the user set no limit."""
+        if self.max_wait is not None or self.workers == "always":
+            return self.max_wait
+        return START_SECONDS if self.workers == "on-demand" else float("inf")
+
+
+class Statement(Struct, frozen=True):
+    """One `QUEUE:KEY=VALUE`."""
+
+    queue: str
+    """As in `--ignore`: a name under any prefix, or PREFIX:NAME; `*` stands for any text."""
+    key: str
+    value: str
+    job_name: str = ANY_NAME
+
+    def is_about(self, queue: Queue) -> bool:
+        """Return whether the statement's queue pattern matches this queue."""
+        return Rule("*", self.queue).matches([self.key], queue.name, queue.prefix)
+
+    def added_to(self, expected: Expectation) -> Expectation:
+        """Return `expected` with this statement applied; an unknown key changes nothing."""
+        match self.key:
+            case "maxWait":
+                return replace(expected, max_wait=parse_duration(self.value))
+            case "workers":
+                return replace(expected, workers=self.value)
+            case "failures":
+                return replace(expected, tells_any_failure=True)
+            case "runsEvery":
+                spans = {**expected.runs_every, self.job_name: parse_duration(self.value)}
+                return replace(expected, runs_every=spans)
+            case "drained":
+                return replace(expected, is_drained_on_purpose=True)
+        return expected
+
+
+class Expectations(Struct, frozen=True):
+    """All statements. Of two about the same queue and key, the later one holds."""
+
+    statements: Sequence[Statement] = ()
+
+    def of(self, queue: Queue) -> Expectation:
+        """Return what is expected of a queue."""
+        expected = Expectation()
+        for statement in self.statements:
+            if statement.is_about(queue):
+                expected = statement.added_to(expected)
+        return expected
+
+    def excuses(self, accident: str, queue: Queue) -> bool:
+        """Return whether a kind of accident, such as `drain`, is intended in a queue."""
+        return accident in EMPTYING and self.of(queue).is_drained_on_purpose
+
+    def unknown_keys(self) -> Iterator[str]:
+        """Yield a warning for each unknown key."""
+        for key in dict.fromkeys(statement.key for statement in self.statements):
+            if key not in KEYS:
+                hint = _did_you_mean(key, KEYS) or f"; the keys are {', '.join(KEYS)}"
+                yield f'the expectation "{printable(key)}" is unknown, and has no effect{hint}'
+
+    def unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
+        """Yield a warning for each queue pattern that matches none of `queues`."""
+        names = sorted({name for queue in queues for name in (queue.name, queue.base)})
+        by_queue = {statement.queue: statement for statement in self.statements}
+        for name, statement in by_queue.items():
+            if not any(map(statement.is_about, queues)):
+                hint = _did_you_mean(name, names)
+                yield f'an expectation names "{printable(name)}", but there is no such queue{hint}'
+
+
+def _did_you_mean(word: str, words: Collection[str]) -> str:
+    close = closest(word, words)
+    return f'; did you mean "{printable(close)}"?' if close else ""
+
+
+def _statement(text: str) -> Statement:
+    """Parse one `QUEUE:KEY=VALUE`; raise `ValueError` with the reason if it is invalid."""
+    parts = _WITH_JOB_NAME.fullmatch(text) or _PLAIN.fullmatch(text)
+    if parts is None or "://" in text:
+        raise ValueError("it is not of the form QUEUE:KEY=VALUE, such as mails:maxWait=10m")
+    key, value = parts["key"], parts["value"]
+    if key in CHOICES:
+        if value not in CHOICES[key]:
+            raise ValueError(f"{key} must be {' or '.join(CHOICES[key])}")
+    elif key in KEYS and not parse_duration(value):
+        raise ValueError(f"{key} must be longer than 0")
+    return Statement(parts["queue"], key, value, parts["name"])
+
+
+def of_drains(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return those of some valid expectations that concern the backup."""
+    return tuple(text for text in texts if _statement(text).key == "drained")
+
+
+def objection(text: str) -> str:
+    """Return why a `QUEUE:KEY=VALUE` is invalid; empty if it is valid."""
+    try:
+        _statement(text)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def parse(texts: Iterable[str]) -> Expectations:
+    """Parse `QUEUE:KEY=VALUE` strings. A single string is accepted in place of a list.
+
+    Raises:
+        UsageError: `usage`: one is invalid. It is not echoed, since it may be a URL with a
+            password.
+    """
+    try:
+        return Expectations(tuple(map(_statement, [texts] if isinstance(texts, str) else texts)))
+    except ValueError as error:
+        raise UsageError(
+            "usage",
+            "a value of --expect is invalid",
+            why=str(error),
+            do="give one for each expectation: --expect mails:maxWait=10m --expect "
+            "dead-letters:workers=none",
+        ) from error

@@ -1,0 +1,203 @@
+"""The invariants that BullMQ's and Bull's Lua scripts keep, as checks without I/O.
+
+Each script is atomic, so these hold between any two of them:
+
+- A job's hash is written and deleted together with its entry in exactly one state, and its logs
+  and flow keys are deleted with it (`storeJob`, `removeJobKeys`).
+- A child leaves its parent's `dependencies` as it completes, is removed, or fails with a failure
+  policy; the last one takes the parent out of `waiting-children` (`moveToFinished`).
+- A deduplication key without expiry is deleted as its job finishes or is removed.
+- A scheduler is advanced only by the worker that fetches its next job: see `schedulers`.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import DecodeError, json
+
+from sturdis.model.bullmq.keys import ID_DIGITS
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import FINISHED, Queue, at_base
+from sturdis.model.bullmq.text import to_bytes
+
+REMNANT_FIELDS = frozenset({
+    b"atm", b"ats", b"attemptsMade", b"data", b"defa", b"delay", b"failedReason", b"finishedOn",
+    b"nrjid", b"pb", b"priority", b"processedOn", b"progress", b"retriedOn", b"returnvalue",
+    b"stacktrace", b"stalledCounter", b"stc",
+})  # fmt: skip
+"""Fields that some release writes without checking that the job still exists."""
+
+_ID_IN_FLOW = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+LEAKS = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS)
+"""Kinds of orphaned keys that a repair deletes by default. They must be proven to be a job's."""
+
+
+class JobFields(NamedTuple):
+    """The short fields of a job's hash. Every run of the job changes at least one."""
+
+    timestamp: bytes | None = None
+    processedOn: bytes | None = None  # noqa: N815  as in the hash
+    finishedOn: bytes | None = None  # noqa: N815
+    ats: bytes | None = None
+    atm: bytes | None = None
+    attemptsMade: bytes | None = None  # noqa: N815
+    parentKey: bytes | None = None  # noqa: N815
+    gid: bytes | None = None
+    """Its group in BullMQ Pro."""
+    repairedOn: bytes | None = None  # noqa: N815
+    """Written by `queues repair`, so that a second repair sees the job as changed."""
+
+    @property
+    def stamp(self) -> bytes:
+        """A fingerprint of the job: all values joined, in the same way as in fix.lua."""
+        return b"|".join(value or b"" for value in self)
+
+
+class JobFacts(NamedTuple):
+    """All that a queue has under one job id."""
+
+    fields: JobFields = JobFields()
+    states: tuple[str, ...] = ()
+    """The states that list the id; a state is repeated for a duplicate entry."""
+    is_job: bool = False
+    """Whether the hash has a timestamp and options."""
+    names: frozenset[bytes] = frozenset()
+    """The field names, if the hash is not a complete job."""
+    is_foreign: bool = False
+    """Whether the key is not BullMQ's: it has the wrong type, or fields that fit no job."""
+    parts: tuple[str, ...] = ()
+    """The names in `layout.JOB_PARTS` that exist; read only where there is no job."""
+    is_locked: bool = False
+    has_lost_parent: bool = False
+    are_lists_known: bool = True
+    """Whether the lists were read to their ends."""
+    displaced_to: Queue | None = None
+    """The queue name under which the job's hash was found instead, because of `keyPrefix`."""
+    is_claimed: bool = False
+    """Whether the keys may be those of a job of another queue."""
+    has_groups: bool = False
+    """Whether the queue has keys of BullMQ Pro."""
+    displaced_timestamp: bytes = b""
+    """The `timestamp` field of the hash under `displaced_to`."""
+    rival: Queue | None = None
+    """Another queue that lists the same id and would use the same hash."""
+    are_rivals_known: bool = True
+    """Whether the lists of all queues that could be a rival were read to their ends."""
+    has_failed: bool = False
+    """Whether it finished with an error; read only for a job in no state."""
+    is_unproven: bool = False
+    """Whether nothing shows that a job had this id; read only for what looks like a leak."""
+    has_foreign_keys: bool = False
+    """Whether one of its keys has a TTL or foreign content; read only for an apparent leak."""
+
+
+def judge_job(job: JobFacts) -> Kind | None:
+    """Return the invariant that the keys of a job id break, if any."""
+    if job.states:
+        return _judge_listed(job)
+    if job.is_claimed or job.is_locked:
+        return None
+    kind = _judge_unlisted(job) if job.is_job else _judge_leftovers(job)
+    if kind in LEAKS and job.has_foreign_keys:
+        return Kind.UNKNOWN_KEYS
+    return Kind.UNPROVEN if kind in LEAKS and job.is_unproven else kind
+
+
+def is_counted(job_id: bytes, counter: int) -> bool:
+    """Return whether an id is one of the numbers that a counter has given out."""
+    is_number = job_id.isdigit() and len(job_id) <= ID_DIGITS and not job_id.startswith(b"0")
+    return is_number and int(job_id) <= counter
+
+
+def is_own_id(job_id: bytes, options: bytes) -> bool:
+    """Return whether an id fits a job's options: it is their `jobId`, or else auto-generated."""
+    try:
+        chosen = json.decode(options, type=dict[str, object]).get("jobId")
+    except (DecodeError, UnicodeDecodeError):
+        return False
+    if chosen is None:
+        return is_counted(job_id, 10**ID_DIGITS) or bool(_ID_IN_FLOW.fullmatch(job_id))
+    return str(chosen).encode() == job_id
+
+
+def is_error_about(job_id: bytes, reason: bytes) -> bool:
+    """Return whether this is the library's own error for a job of this id that was removed."""
+    return bool(re.match(rb"Missing (key|lock) for job %s\.? " % re.escape(job_id), reason))
+
+
+def _judge_leftovers(job: JobFacts) -> Kind | None:
+    if job.is_foreign or not job.names <= REMNANT_FIELDS:
+        return Kind.UNKNOWN_KEYS
+    return Kind.REMNANT if job.names else Kind.JOB_PARTS if job.parts else None
+
+
+def _judge_listed(job: JobFacts) -> Kind | None:
+    is_finished = all(state in FINISHED for state in job.states)
+    if job.rival:
+        return Kind.JOB_SHARED if job.is_job else Kind.JOB_CONFLICT
+    if job.is_job:
+        if len(job.states) > 1:
+            return Kind.JOB_TWICE
+        return Kind.PARENT_GONE if job.has_lost_parent and not is_finished else None
+    if job.displaced_to:
+        return Kind.JOB_DISPLACED if job.are_rivals_known else None
+    if job.is_foreign or not job.names <= REMNANT_FIELDS - {b"data"}:
+        return None
+    return Kind.DANGLING if is_finished else Kind.JOB_MISSING
+
+
+def _judge_unlisted(job: JobFacts) -> Kind | None:
+    if job.fields.finishedOn:
+        return Kind.FAILED_ORPHAN if job.has_failed else Kind.FINISHED_ORPHAN
+    if job.fields.gid or job.has_groups:
+        return Kind.JOB_GROUPED
+    return Kind.JOB_LOST if job.are_lists_known else None
+
+
+class ChildFacts(NamedTuple):
+    """A child that is in its parent's `dependencies`."""
+
+    exists: bool
+    is_finished: bool = False
+    has_result: bool = False
+    has_other_parent: bool = False
+    """Whether its id has been reused by a job that will not report to this parent."""
+
+
+def judge_child(child: ChildFacts) -> Kind | None:
+    """Return why a child will never release its parent; None: it still may."""
+    if not child.exists or child.has_other_parent:
+        return Kind.CHILD_GONE
+    if not child.is_finished:
+        return None
+    return Kind.CHILD_COMPLETED if child.has_result else Kind.CHILD_FAILED
+
+
+def may_outlive_parent(policy: bytes) -> bool:
+    """Return whether a child's field `parent` lets a sibling's failure finish the parent early."""
+    with suppress(DecodeError, UnicodeDecodeError):
+        options = json.decode(policy, type=dict[str, object])
+        return bool(options.get("fpof") or options.get("cpof"))
+    return False
+
+
+def is_deduplication_stale(name: bytes, owner: JobFields, owner_name: bytes | None) -> bool:
+    """Return whether a deduplication key without a TTL will never be deleted.
+
+    `owner` is the job that the key points to, and `owner_name` that job's `deid` field. The key is
+    stale if the job is gone, has finished, or has another deduplication id.
+    """
+    return not owner.timestamp or bool(owner.finishedOn) or owner_name not in (None, name)
+
+
+def unprefixed(queue: Queue) -> Iterator[Queue]:
+    """Yield the names that a queue would have without a `keyPrefix` of ioredis.
+
+    ioredis prefixes the keys of a script but not its arguments, from which job keys are built.
+    """
+    for start in range(1, len(queue.prefix)):
+        if other := at_base(to_bytes(queue.base[start:]), queue.db):
+            yield other

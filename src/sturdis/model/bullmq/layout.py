@@ -1,0 +1,113 @@
+"""Reads the names of keys: which queue, job or scheduler one belongs to. `keys` has the tables.
+
+A key's suffix is what follows `<prefix>:<queue>:`. Custom job ids may contain colons, so a suffix
+with a colon, such as `order:7:logs`, can always be a job too: only its fields tell.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, RedisType, Role
+from sturdis.model.bullmq.queues import Queue
+
+__all__ = [
+    "ENDED_CHILDREN", "JOB_PARTS", "QUEUE_KEYS", "SCHEDULED", "KeyKind", "Owners", "RedisType",
+    "Role", "as_job_key", "classify", "may_be_job_key", "next_job_ids", "readings", "scheduler_of",
+]  # fmt: skip
+
+JOB_PARTS = PART_TYPES
+
+ENDED_CHILDREN = ("processed", "failed", "unsuccessful")
+"""Suffixes of the keys in which a parent lists its finished children."""
+
+SCHEDULED = b"repeat:"
+"""Prefix of the ids of jobs that a scheduler or repeatable has added."""
+
+_FAMILIES: Mapping[bytes, KeyKind] = {
+    b"de": KeyKind(Role.DEDUPLICATION, "string"),
+    b"dn": KeyKind(Role.DEDUPLICATION, "hash"),
+    b"groups": KeyKind(Role.UNKNOWN, None),  # BullMQ Pro; a group may be named `logs`
+    b"repeat": KeyKind(Role.SCHEDULER, "hash"),
+    b"limiter": KeyKind(Role.TRANSIENT, None),  # rate limits of groups in Bull and BullMQ 1
+    b"sturdis": KeyKind(Role.TRANSIENT, None),
+}
+_JOB_KEYS: Mapping[bytes, KeyKind] = {
+    b"lock": KeyKind(Role.LOCK, "string"),
+    **{name.encode(): KeyKind(Role.JOB_PART, kind) for name, kind in JOB_PARTS.items()},
+}
+
+
+def classify(suffix: bytes) -> KeyKind:
+    """Return what a key is by its name alone, which can be wrong if it has a colon.
+
+    It may be the hash of a job, or of a scheduler named `x:failed`; see also `as_job_key`.
+    """
+    if known := QUEUE_KEYS.get(suffix):
+        return known
+    first, colon, rest = suffix.partition(b":")
+    if not colon:
+        return KeyKind(Role.JOB, "hash", suffix)
+    family, part = _FAMILIES.get(first), as_job_key(suffix)
+    if part and (family is None or (family.role is Role.SCHEDULER and part.owner != first)):
+        return part
+    return family._replace(owner=rest) if family else KeyKind(Role.UNKNOWN, None)
+
+
+def as_job_key(suffix: bytes) -> KeyKind | None:
+    """Classify `<job id>:<part>` as a job's lock, log or flow key; None if it is none of them."""
+    job, _colon, last = suffix.rpartition(b":")
+    part = _JOB_KEYS.get(last)
+    return part._replace(owner=job) if part and job and suffix not in QUEUE_KEYS else None
+
+
+def scheduler_of(job_id: bytes) -> bytes:
+    """Return the scheduler in an id of the form `repeat:<scheduler>:<time>`; else nothing."""
+    match = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
+    return match[1] if match else b""
+
+
+def may_be_job_key(member: bytes) -> bool:
+    """Return whether a name has the form in which flows name a child, `<prefix>:<queue>:<id>`."""
+    return member.count(b":") > 1
+
+
+def readings(key: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each way to split a key into `<prefix>:<queue>` and a suffix."""
+    parts = key.split(b":")
+    for length in range(2, len(parts)):
+        yield b":".join(parts[:length]), b":".join(parts[length:])
+
+
+class Owners:
+    """Finds the queue that a key belongs to; of nested queues, that with the longest name."""
+
+    def __init__(self, queues: Iterable[Queue]) -> None:
+        self._queues = {queue.base_bytes: queue for queue in queues}
+
+    def locate(self, key: bytes) -> tuple[Queue, bytes] | None:
+        """Return the queue and the suffix; None: the key is of none of the queues."""
+        end = len(key)
+        while (end := key.rfind(b":", 0, end)) >= 0:
+            if queue := self._queues.get(key[:end]):
+                return queue, key[end + 1 :]
+        return None
+
+
+def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
+    """Yield the ids that the next job of a member of `repeat` has in the various releases.
+
+    Schedulers put their own id into it. Repeatables of Bull and of BullMQ before 5.10 are named
+    `name:jobId:endDate:tz:pattern`, and put a digest there.
+    """
+    yield b"repeat:%s:%d" % (scheduler, due_ms)
+    fields = scheduler.split(b":")
+    for words in (fields[:-3], fields[:-2]):  # Bull has no `tz` before an interval
+        for split in range(1, len(words)):  # both name and jobId may contain colons
+            stem = b":".join(words[:split]) + b":".join(words[split:])
+            for separator in (b"", b":"):  # BullMQ, Bull
+                yield b"repeat:%s:%d" % (_md5(stem + separator + _md5(scheduler)), due_ms)
+
+
+def _md5(data: bytes) -> bytes:
+    return hashlib.md5(data, usedforsecurity=False).hexdigest().encode()

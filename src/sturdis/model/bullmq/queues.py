@@ -1,0 +1,417 @@
+"""Queues of BullMQ and Bull: how to recognise them by their keys, and what a snapshot contains.
+
+No key lists the queues. Each has a `meta` or an `id`, but `cart:42:id` may belong to another
+program. So a name is that of a queue only if its `meta` has BullMQ's settings, or a state of it has
+a job. Bull writes no settings. Without jobs, its queues are known by `meta-paused`, by the
+`stalled-check` of a worker, or by a counter under the prefix `bull`.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple, overload
+
+from msgspec import DecodeError, Struct, json
+
+from sturdis.errors import UsageError
+from sturdis.model import formats
+from sturdis.model.address import has_scheme
+from sturdis.model.bullmq import dialects
+from sturdis.model.bullmq.events import just_after
+from sturdis.model.bullmq.keys import STATES, is_marker
+from sturdis.model.bullmq.text import escaped, to_bytes, to_text
+from sturdis.model.replies import Command, Reply, count, text, texts
+from sturdis.text.invocation import sturdis
+
+PATTERN = "*:[im][de]*"
+"""Pattern for SCAN that finds `:id` and `:meta` in one pass."""
+
+OURS = "sturdis:verify:"
+"""Key prefix of the test queue that `verify` creates, which is not listed as a queue:
+docs/decisions/checks.md#own-keys."""
+
+DELAY_UNIT = 0x1000
+"""Scores in `delayed` are the due time in ms times this, plus a counter."""
+
+EVENTS_LIMIT = 10_000
+"""Entries that BullMQ trims an events stream to by default."""
+
+LINES = ("wait", "paused")
+"""Lists of waiting jobs, the next one at the end; `paused` is used by BullMQ 5 and older."""
+
+
+WORKERS_WAIT_IN = ("bzpopmin", "brpoplpush", "blmove")
+"""Blocking commands of workers: of BullMQ 5 and 6, of BullMQ 1 to 4 and Bull, and of some forks."""
+
+
+class Queue(Struct, frozen=True):
+    """The name of a queue. Bytes that are not UTF-8 are lone surrogates, as in file names."""
+
+    prefix: str
+    name: str
+    db: int | None = None
+    """The database; None: that of the connection."""
+
+    @property
+    def base(self) -> str:
+        """The beginning of its keys: `bull:mails`."""
+        return f"{self.prefix}:{self.name}"
+
+    @property
+    def base_bytes(self) -> bytes:
+        """`base` as the bytes that the server stores."""
+        return to_bytes(self.base)
+
+    def __str__(self) -> str:
+        name = escaped(self.base)
+        return name if self.db is None else f"{name} (database {self.db})"
+
+    @property
+    def worker_names(self) -> tuple[str, ...]:
+        """The connection names of its workers in Node, where the name is in base64, and in Python.
+
+        A worker may add `:w:` and a name of its own. Up to BullMQ 4 a queue's name may have colons.
+        """
+        parts = self.base.split(":")
+        splits = ((":".join(parts[:cut]), ":".join(parts[cut:])) for cut in range(1, len(parts)))
+        node_names = (f"{prefix}:{b64encode(to_bytes(name)).decode()}" for prefix, name in splits)
+        return *node_names, self.base
+
+    @property
+    def short(self) -> str:
+        """The name for display, without the default prefix `bull`. `named` parses it back."""
+        rest = str(self).removeprefix("bull:")
+        return str(self) if ":" in rest else rest
+
+    @overload
+    def key(self, part: str) -> str: ...
+    @overload
+    def key(self, part: bytes) -> bytes: ...
+    def key(self, part: str | bytes) -> str | bytes:
+        """Return one of its keys."""
+        if isinstance(part, bytes):
+            return to_bytes(f"{self.base}:") + part
+        return f"{self.base}:{part}"
+
+    def counting(self) -> tuple[Command, ...]:
+        """Return the commands that count its jobs by state; `counted` parses the replies."""
+        return (
+            *((state.count, self.key(state.part)) for state in STATES),
+            *(("LRANGE", self.key(part), -2, -1) for part in LINES),
+        )
+
+
+class _KeywordFields(Struct, frozen=True, kw_only=True):
+    """Fields of `QueueSnapshot` that must not shift the positional fields of its subclasses."""
+
+    is_idle_bull: bool = False
+    """Whether it looks like an empty Bull queue: `meta-paused`, or an id counter under `bull`."""
+    pause_note: bytes = b""
+    """The raw value of `PAUSE_FIELD`; empty if the queue is not paused, or has none."""
+
+
+class QueueSnapshot(_KeywordFields, frozen=True):
+    """A queue at one moment."""
+
+    queue: Queue
+    counts: Mapping[str, int] = {}
+    """Job counts by state name. A state whose key has the wrong type is omitted."""
+    has_settings: bool = True
+    """Whether it has BullMQ's settings: Bull 3 and flows of BullMQ 3 write none."""
+    release: str = ""
+    """The BullMQ that last opened it as a Queue: `6.3.0`; empty: not known."""
+    is_paused: bool = False
+    paused_by: str = ""
+    """Who paused it and why, if that was done with Sturdis."""
+    is_limited: bool = False
+    """Whether a rate limit is in effect."""
+    due: int = 0
+    """Delayed jobs that are due."""
+    next_jobs: tuple[str, ...] = ()
+    """Ids of the next jobs: one without and one with a priority."""
+    added_ms: int | None = None
+    """When the first of them was added, Unix time in ms."""
+    counter: int = 0
+    """The last id that was assigned."""
+    events: int = 0
+    """Entries of its events stream."""
+    events_bytes: int = 0
+    """Size of the stream, if it was measured."""
+    events_limit: int = EVENTS_LIMIT
+    """Entries that BullMQ trims the stream to, approximately."""
+    older: tuple[str, ...] = ()
+    """Descriptions of data that older releases of BullMQ or Bull left in the queue."""
+
+    @property
+    def major(self) -> int:
+        """The major release of BullMQ; 0 if unknown, as with BullMQ's ports to other languages."""
+        return dialects.major_of(self.release)
+
+    @property
+    def is_of_bull(self) -> bool:
+        """Whether Bull 3 or 4 made it, which has no events stream."""
+        return not (self.has_settings or self.events)
+
+    @property
+    def waiting(self) -> int:
+        """How many jobs a worker could fetch now."""
+        return self.counts.get("waiting", 0) + self.counts.get("prioritized", 0) + self.due
+
+
+RECENT_SECONDS = 600
+"""Age up to which a finished job is recent."""
+
+
+class QueueFigures(NamedTuple):
+    """A queue's job counts and recent activity, for tables and metrics."""
+
+    queue: Queue
+    is_paused: bool
+    events: int
+    """Entries of its events stream."""
+    due: int
+    """Delayed jobs that are due."""
+    added_ms: int
+    """When the next job was added, Unix time in ms; 0: none waits."""
+    failed: int
+    """Jobs that failed within `RECENT_SECONDS`, and are kept."""
+    completed: int
+    """Jobs that were completed within that time, and are kept."""
+    counter: int
+    """Jobs that were ever added."""
+    counts: dict[str, int]
+    """Job counts by state name. A state whose key has the wrong type is omitted."""
+    late_schedulers: int = 0
+    """Schedulers whose time has passed, which may be dead."""
+    stuck_parents: int | None = None
+    """Parents that no child will release, among the oldest; None: not examined."""
+    dead_schedulers: int | None = None
+    """Schedulers without a next job; None: not examined."""
+
+
+FINISHED = ("completed", "failed")
+"""States of jobs that have ended."""
+
+
+def queue_values(queue: Queue) -> dict[str, object]:
+    """Return a queue for JSON."""
+    return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+
+
+def unfinished(counts: Mapping[str, int]) -> int:
+    """Return how many jobs have not ended."""
+    return sum(count for state, count in counts.items() if state not in FINISHED)
+
+
+PAUSE_FIELD = "sturdis:paused"
+"""Field of a queue's `meta` that says who paused it. BullMQ leaves unknown fields alone."""
+
+
+class Pause(Struct, frozen=True):
+    """Who paused a queue with Sturdis."""
+
+    by: str
+    why: str
+    at: str
+    """Date and time in UTC."""
+    after: str = ""
+    """The id of the queue's last event before the pause; empty: not known."""
+
+    @property
+    def first_event(self) -> str:
+        """Where events after the pause begin, as XRANGE takes it; empty: not known."""
+        try:
+            if self.after:
+                return just_after(self.after)  # Redis 6.0 has no exclusive ranges
+            # Earlier releases noted only the minute.
+            minute = datetime.fromisoformat(self.at).replace(tzinfo=UTC)
+        except ValueError:
+            return ""
+        return str(1000 * (int(minute.timestamp()) + 60))
+
+    def __str__(self) -> str:
+        who = f"by {self.by} at {self.at}"
+        return escaped(f"{who}: {self.why}" if self.why else who)
+
+
+def pause_of(field: Reply) -> Pause | None:
+    """Return the note in `PAUSE_FIELD`; None: there is none that this release can read."""
+    if not isinstance(field, bytes) or formats.version_of(field) > formats.FIRST:
+        return None
+    try:
+        return json.decode(field, type=Pause)
+    except (DecodeError, UnicodeDecodeError):
+        return None
+
+
+def paused_by(field: Reply) -> str:
+    """Describe the pause recorded in `PAUSE_FIELD` in one line; empty if there is none."""
+    if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
+        return "by a newer Sturdis; upgrade to read its note"
+    return str(pause_of(field) or "")
+
+
+def named(name: str) -> Queue:
+    """Return the queue that a user names: `mails`, or with its prefix `{b}:mails` or `:mails`.
+
+    BullMQ allows no colon in the name itself.
+
+    Raises:
+        UsageError: `usage`: the name is empty, or is the address of a server.
+    """
+    if has_scheme(name):
+        raise UsageError(
+            "usage",
+            "the address of a server stands in the place of a queue",
+            why="it begins with a Redis scheme",
+            do="name it as the target: --target ADDRESS",
+        )
+    prefix, colon, rest = name.rpartition(":")
+    if not rest:
+        raise UsageError(
+            "usage",
+            "the name of a queue is empty",
+            why="perhaps it came from a variable that is not set",
+            do=f"{sturdis()} queues    lists the queues",
+        )
+    return Queue(prefix if colon else "bull", rest)
+
+
+def at_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+    """Return the queue whose keys would begin with `base`, such as `bull:mails`.
+
+    A name that is not UTF-8 counts only with `any_bytes`, since metrics and reports cannot hold it.
+    """
+    try:
+        prefix, colon, name = (to_text(base) if any_bytes else base.decode()).rpartition(":")
+    except UnicodeDecodeError:
+        return None
+    is_ours = f"{prefix}:".startswith(OURS)
+    return Queue(prefix, name, db) if colon and name and not is_ours else None
+
+
+def named_by(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+    """Return the queue that a `meta` or `id` key would belong to; options as for `at_base`."""
+    base, _colon, part = key.rpartition(b":")
+    return at_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
+
+
+def of_connection(name: str, db: int | None = None) -> set[Queue]:
+    """Return the queues that a connection's name may stand for; the inverse of `worker_names`.
+
+    `name` must not include a worker's `:w:` suffix. The `:qe` of QueueEvents is removed here.
+    """
+    base = name.removesuffix(":qe")
+    prefix, _colon, encoded = base.rpartition(":")
+    bases = {name.encode(), base.encode()}
+    with suppress(ValueError):  # not base64, as the names of Python's workers
+        bases.add(f"{prefix}:".encode() + b64decode(encoded, validate=True))
+    return {queue for option in bases if ":" in base and (queue := at_base(option, db))}
+
+
+def holding(key: bytes, db: int | None = None) -> Iterator[Queue]:
+    """Yield each queue that a key could belong to: `a:b` and `a:b:c` for `a:b:c:7`."""
+    parts = key.split(b":")
+    for length in range(2, len(parts)):
+        if queue := at_base(b":".join(parts[:length]), db):
+            yield queue
+
+
+def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
+    """Return the commands that read a queue; `snapshot` parses the replies.
+
+    Args:
+        queue: The queue.
+        due_ms: Unix time in ms up to which delayed jobs count as due.
+    """
+    key = queue.key
+    return (
+        ("HMGET", key("meta"), "version", "opts.maxLenEvents", "paused", PAUSE_FIELD),
+        ("GET", key("meta-paused")),  # not EXISTS: a job may have this id, or the next
+        ("GET", key("limiter")),
+        ("ZCOUNT", key("delayed"), "-inf", due_ms * DELAY_UNIT - 1),
+        ("ZRANGE", key("prioritized"), 0, 0),
+        ("GET", key("id")),
+        ("XLEN", key("events")),
+        *queue.counting(),
+    )
+
+
+def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
+    """Return the snapshot that the replies to `questions` give."""
+    meta, bull_pause, limited, due, first, counter, events, *rest = replies
+    version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
+    has_settings = limit is not None or text(version).startswith("bullmq")
+    has_jobs_of_bull = count(counter) > 0 and not (has_settings or count(events))
+    counts, next_waiting = counted(rest, has_markers=not has_jobs_of_bull)
+    paused_by_bull = isinstance(bull_pause, bytes)
+    is_paused = paused is not None or paused_by_bull
+    note = pause if is_paused and isinstance(pause, bytes) else b""
+    older: tuple[tuple[Reply, str], ...] = (
+        (counts.get("paused"), "{} jobs in the list of a paused queue (before BullMQ 6)"),
+        (paused_by_bull, "paused by Bull 3"),
+    )
+    return QueueSnapshot(
+        queue,
+        counts,
+        has_settings=has_settings,
+        release=escaped(text(version).partition("bullmq:")[2]),
+        is_paused=is_paused,
+        paused_by=paused_by(note),
+        is_limited=isinstance(limited, bytes),
+        due=count(due),
+        next_jobs=(*next_waiting, *texts(first)),
+        counter=count(counter),
+        events=count(events),
+        events_limit=count(limit) or EVENTS_LIMIT,
+        older=tuple(text.format(number) for number, text in older if count(number)),
+        is_idle_bull=paused_by_bull or (queue.prefix == "bull" and count(counter) > 0),
+        pause_note=note,
+    )
+
+
+def counted(
+    replies: Sequence[Reply], *, has_markers: bool = True
+) -> tuple[dict[str, int], tuple[str, ...]]:
+    """Return jobs by state, and the ids of the next ones, from the replies to `Queue.counting`.
+
+    Markers, by which BullMQ 3 to 5 wake workers, do not count. Bull has none.
+    """
+    sizes = zip(STATES, replies, strict=False)
+    counts = {state.name: size for state, size in sizes if isinstance(size, int)}
+    next_jobs = []
+    for state, ends in zip(("waiting", "paused"), replies[len(STATES) :], strict=True):
+        jobs = [job for job in texts(ends) if not (has_markers and is_marker(job))]
+        next_jobs += jobs[-1:]
+        if len(jobs) < len(texts(ends)):
+            counts[state] -= 1
+    return counts, tuple(next_jobs)
+
+
+class MemoryShare(Struct, frozen=True):
+    """How much memory a part of the data uses. In bytes; estimated if `error` is not 0."""
+
+    what: str
+    """A label, such as `completed jobs of bull:mails`."""
+    queue: Queue | None
+    """None: keys that belong to no queue."""
+    kind: str
+    """A state's name, `events`, or `keys`."""
+    count: int
+    size: int
+    error: int = 0
+    """Margin of error of `size` at 95 % confidence."""
+    children: int = 0
+    """How many of the sampled jobs are children in a flow."""
+
+
+SPARE_IDS = 1_000_000
+"""How far a counter of job ids is raised above the highest known one: ids that were lost, or that
+another server still gives out, are then never given out again."""
+
+BATCH = 1_000
+"""Jobs that one call removes, since a long script blocks all clients."""
+
+EVENTS_KEPT = 1_000
+"""Newest events that remain when a stream is trimmed to free memory."""

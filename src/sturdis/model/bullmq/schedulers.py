@@ -1,0 +1,244 @@
+"""Schedulers and legacy repeatables: what their keys say, and when one has stopped.
+
+The sorted set `repeat` scores each scheduler by the time of its next job. The worker that fetches
+that job adds the following one, so a scheduler whose next job is lost never fires again. A
+scheduler that has reached its limit or end date also stays in `repeat`.
+"""
+
+import itertools
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec import DecodeError, json
+
+from sturdis.model.bullmq.problems import Kind
+from sturdis.text.units import lasting, printable
+
+OVERDUE_MS = 60_000
+"""A scheduler is overdue if its next job is still not started this long after it was due."""
+
+STORES_TEMPLATES = (5, 34)
+"""The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
+
+STORES_LIMITS = (5, 56)
+"""The oldest release that is known to keep `limit` there. Before, only the last job has it."""
+
+_LEGACY = re.compile(
+    rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
+)
+_LEGACY_EVERY = re.compile(rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*)::(?P<every>\d+)")
+
+_TIME = re.compile(rb"(?<![0-9a-f])1[5-9]\d{11}(?![0-9a-f])|\d{4}-\d\d-\d\dT[\d:.-]+")
+"""`Date.now()` or `toISOString()` in an id, which then differs after each start."""
+
+_RANDOM = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+"""A UUID, which may be a tenant's, or made at each start."""
+
+
+class Scheduler(NamedTuple):
+    """A job scheduler or legacy repeatable: a member of the queue's sorted set `repeat`."""
+
+    id: bytes
+    due_ms: int
+    name: bytes = b""
+    pattern: bytes = b""
+    every: int = 0
+    tz: bytes = b""
+    end_ms: int = 0
+    limit: int = 0
+    runs: int = 0
+    """Jobs that it has added; 0: not recorded."""
+    data: bytes = b""
+    has_template: bool = False
+    """Whether its hash is enough to add a job, as since `upsertJobScheduler`."""
+    stores_limit: bool = True
+    """Whether its release would have written a limit into its hash."""
+    has_run: bool | None = None
+    """Whether the events show that a worker fetched its current job; None: they do not tell."""
+
+    @classmethod
+    def of(
+        cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes], release: str = ""
+    ) -> "Scheduler":
+        """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
+        if not stored and (legacy := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
+            named = legacy.groupdict(b"")
+            stored = {
+                b"name": named["name"], b"endDate": named["end"], b"every": named["every"],
+                b"tz": named.get("tz", b""), b"pattern": named.get("cron", b""),
+            }  # fmt: skip
+        numbers = (stored.get(name, b"") for name in (b"every", b"endDate", b"limit", b"ic"))
+        every, end_ms, limit, count = (int(raw[:18]) if raw.isdigit() else 0 for raw in numbers)
+        name, pattern, tz, data = (
+            stored.get(name, b"") for name in (b"name", b"pattern", b"tz", b"data")
+        )
+        # Later releases give a legacy repeatable a count too, but never raise it.
+        is_scheduler = bool(count > 1 or data or b"opts" in stored)
+        has_template = is_scheduler or (
+            bool(stored) and b":" not in member and not re.fullmatch(rb"[0-9a-f]{32,}", member)
+        )
+        is_old = not count or () < _version(release) < STORES_LIMITS
+        stores_limit = bool(limit) or (is_scheduler and not is_old)
+        schedule = pattern, every, tz, end_ms, limit
+        return cls(member, due_ms, name, *schedule, count, data, has_template, stores_limit)
+
+    def __str__(self) -> str:
+        """Return `tick (every 3 s)`."""
+        names = dict.fromkeys((self.id, self.name) if self.has_template else (self.name,))
+        name = printable((b": ".join(filter(None, names)) or self.id).decode(errors="replace"))
+        if self.every:
+            seconds = self.every / 1000
+            return f"{name} (every {lasting(seconds) if seconds >= 1 else f'{self.every} ms'})"
+        schedule = b" ".join(filter(None, (self.pattern, self.tz))).decode(errors="replace")
+        return f"{name} ({printable(schedule)})" if schedule else name
+
+
+class ScheduledJob(NamedTuple):
+    """The job for the run time that a scheduler currently has in `repeat`."""
+
+    id: bytes
+    is_finished: bool = False
+    has_started: bool = False
+    runs_at_ms: int = 0
+    options: bytes = b""
+    data: bytes = b""
+
+    def added_again(self) -> "ScheduledJob":
+        """Return the job marked as unfinished, for when it is listed in an unfinished state.
+
+        An upsert reuses the hash of a finished job that was promoted, with its `finishedOn`.
+        """
+        return self._replace(is_finished=False, has_started=False)
+
+
+def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind | None:
+    """Return a scheduler's problem, or None. `job` is its current job; None if that is missing."""
+    if job and not job.is_finished:
+        is_late = now_ms - max(scheduler.due_ms, job.runs_at_ms) > OVERDUE_MS
+        return Kind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
+    repeat = _repeat_options(job.options if job else b"")
+    limit = scheduler.limit or _number(repeat.get("limit"))
+    if limit and max(scheduler.runs, _number(repeat.get("count"))) >= limit:
+        return None
+    if scheduler.end_ms:
+        if scheduler.end_ms <= max(now_ms, scheduler.due_ms + scheduler.every):
+            return None
+        if not scheduler.every and scheduler.due_ms <= now_ms:
+            return Kind.SCHEDULER_ENDING
+    if job or scheduler.stores_limit:
+        return Kind.SCHEDULER_DEAD
+    # A limit ends a scheduler only once its last job has been fetched.
+    may_have_run = scheduler.due_ms <= now_ms if scheduler.has_run is None else scheduler.has_run
+    return Kind.SCHEDULER_STOPPED if may_have_run else Kind.SCHEDULER_DEAD
+
+
+def duplicates(
+    running: Iterable[tuple[Scheduler, ScheduledJob]],
+) -> Iterator[tuple[Scheduler, Kind]]:
+    """Yield the schedulers that do the same work as another one.
+
+    Schedulers with different custom ids are not duplicates: the id may name a tenant.
+    """
+    by_work: dict[tuple[bytes, int], list[tuple[bytes, Scheduler]]] = defaultdict(list)
+    for scheduler, job in running:
+        entry = _chosen_id(scheduler, job), scheduler._replace(data=b"")
+        by_work[scheduler.name, hash(job.data)].append(entry)
+    for same_work in by_work.values():
+        by_schedule: dict[tuple[bytes, int, bytes], dict[bytes, list[Scheduler]]] = {}
+        for name, scheduler in same_work:
+            schedule = scheduler.pattern, scheduler.every, scheduler.tz
+            by_schedule.setdefault(schedule, defaultdict(list))[name].append(scheduler)
+        schedules_of = Counter(name for by_id in by_schedule.values() for name in by_id)
+        for by_id in by_schedule.values():
+            # A repeatable without an id beside a single scheduler is left from an upgrade.
+            is_leftover = b"" in by_id and len(by_id.keys() - {b""}) == 1
+            random_ids = {name for name in by_id if _RANDOM.search(name)}
+            for name, group in by_id.items():
+                has_other_schedule = schedules_of[name] > 1 if name else len(by_schedule) > 1
+                if len(group) > 1 or is_leftover:
+                    yield from ((duplicate, Kind.SCHEDULER_DUPLICATE) for duplicate in group)
+                elif name in random_ids and len(random_ids) > 1:
+                    yield group[0], Kind.SCHEDULER_RANDOM_IDS
+                elif has_other_schedule and not group[0].has_template:
+                    yield group[0], Kind.SCHEDULER_SIMILAR
+
+
+def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
+    """Return the id that the application gave, with any time in it masked; empty: it gave none."""
+    if scheduler.has_template:
+        chosen = scheduler.id
+    elif given := _repeat_options(job.options).get("jobId"):
+        chosen = str(given).encode(errors="replace")
+    elif legacy := _LEGACY_EVERY.fullmatch(scheduler.id) or _LEGACY.fullmatch(scheduler.id):
+        chosen = legacy["id"]
+    else:
+        chosen = b""
+    return _TIME.sub(b"TIME", chosen)
+
+
+def time_of(job_id: bytes) -> int:
+    """Return the time in the id of a scheduled job; 0: it has none."""
+    last = job_id.rpartition(b":")[2]
+    return int(last[:18]) if last.isdigit() else 0
+
+
+def _repeat_options(options: bytes) -> Mapping[str, Any]:
+    with suppress(DecodeError, UnicodeDecodeError):
+        if isinstance(repeat := json.decode(options, type=dict[str, Any]).get("repeat"), dict):
+            return repeat
+    return {}
+
+
+def _version(release: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
+
+
+def _number(value: object) -> int:
+    return value if isinstance(value, int) else 0
+
+
+def restart_times(scheduler: Scheduler) -> Iterator[int]:
+    """Yield candidate times for the id of the job that restarts a dead scheduler.
+
+    Finished jobs may already have the ids with the first times.
+    """
+    return itertools.count(scheduler.due_ms, scheduler.every or 1)
+
+
+def template_job(
+    scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
+) -> dict[bytes, bytes]:
+    """Build a job's name, data and options from a scheduler's hash; empty if that is incomplete."""
+    is_whole = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
+    if not (scheduler.has_template and is_whole and (scheduler.every or scheduler.pattern)):
+        return {}
+    try:
+        options = json.decode(stored.get(b"opts", b"{}"), type=dict[str, Any])
+        repeat = {
+            "every": scheduler.every, "pattern": scheduler.pattern.decode(),
+            "tz": scheduler.tz.decode(), "limit": scheduler.limit, "endDate": scheduler.end_ms,
+            "offset": int(float(stored.get(b"offset", b"0"))), "count": scheduler.runs,
+        }  # fmt: skip
+    except (DecodeError, ValueError):
+        return {}
+    options["repeat"] = {name: value for name, value in repeat.items() if value}
+    fields = {b"name": scheduler.name, b"data": scheduler.data or b"{}", b"rjk": scheduler.id}
+    return fields | {b"opts": json.encode(options)}
+
+
+def next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
+    """Build a scheduler's next job hash from the hash `like`; empty if that is unreadable."""
+    due_ms = time_of(job_id)
+    delay = max(0, due_ms - now_ms)
+    try:
+        options = json.decode(like[b"opts"], type=dict[str, Any])
+        options |= {"jobId": job_id.decode(), "delay": delay, "prevMillis": due_ms}
+    except (DecodeError, KeyError, UnicodeDecodeError):
+        return {}
+    numbers = {b"timestamp": now_ms, b"delay": delay, b"priority": _number(options.get("priority"))}
+    fields = {name: like[name] for name in (b"name", b"data", b"rjk") if name in like}
+    fields[b"opts"] = json.encode(options | {"timestamp": now_ms})
+    return fields | {name: b"%d" % number for name, number in numbers.items()}

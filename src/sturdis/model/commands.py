@@ -1,0 +1,322 @@
+"""Commands that are suggested to the user, for the same target.
+
+They contain names from servers, files and clusters, where a queue may be called `$(reboot)`. This
+is the only place that quotes them for the shell, and keeps them from being read as options.
+"""
+
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from sturdis.model.address import NO_FILES, Tls, has_scheme, resembles_address
+from sturdis.text.invocation import PLAIN_NAME, pod_namespace, sturdis
+
+key_options: list[tuple[str, str]] = []
+"""The `--key-file` and `--recipient` of this process, repeated in advice about its archive."""
+
+SAVED_JOBS = "saved-jobs.jsonl"
+
+WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
+"""Verbs that take a target and the options to reach it."""
+
+WITH_ADDRESS = ("connect", "down", *WITH_TARGET)
+"""Verbs that take a target."""
+
+WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")
+"""Verbs that take `-n`."""
+
+WITH_CONTEXT = (
+    "advise",
+    "apply",
+    "archive",
+    "cli",
+    "connect",
+    "copy",
+    "doctor",
+    "grow",
+    "migrate",
+    "probe",
+    "queues",
+    "restore",
+    "verify",
+    "watch",
+)
+"""Verbs that take `--context`."""
+
+WITH_SPEC = (*WITH_CONTEXT, "render", "up")
+"""Verbs that take `--spec` and `--env`."""
+
+_TAKE_KEYS = ("archive", "restore")
+_TAKE_NAMES = ("probe", "queues")
+_TAKE_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
+_TAKE_QUEUE_LISTS = ("probe", "queues check", "queues clean", "queues repair")
+_MIN_ARGUMENTS = {
+    **dict.fromkeys(("queues promote", "queues remove", "queues retry", "queues show"), 2),
+    **dict.fromkeys(("queues find", "queues pause", "queues restore", "queues resume"), 1),
+    **dict.fromkeys(("copy", "repair", "restore"), 1),
+}
+"""The minimum number of arguments, to recognise one that is spelled like an option."""
+
+_FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
+"""Flags that advice puts before an argument; unlike other options, they take no value."""
+
+_OPTION = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
+_PLAIN_IN_POWERSHELL = re.compile(
+    r"(?:[A-Za-z_/\\]|\.{1,2}[/\\])[\w@+=:./\\-]*|--?[A-Za-z][\w-]*|0|[1-9]\d{0,8}|[.-]", re.ASCII
+)
+"""Words that need no quotes. `1kb` would be a number, and npx.ps1 would not get a bare `--`."""
+
+_FILE_TOOLS = ("cd", "chmod", "chown", "cp", "ln", "mkdir", "mv", "rm")
+
+
+def shell_command(*words: str) -> str:
+    """Return the words as one line, quoted for the shell; on Windows, for PowerShell.
+
+    Unprintable characters use the $'...' form of bash, ksh and zsh. Other shells read that as a
+    different, harmless name.
+    """
+    if words and words[0] in _FILE_TOOLS:
+        # Such a tool is suggested with at most one group of short options, which comes first.
+        start = 2 if words[2:] and re.fullmatch(r"-[a-zA-Z]{1,2}", words[1]) else 1
+        words = (
+            *words[:start],
+            *(f"./{word}" if word[:1] == "-" else word for word in words[start:]),
+        )
+    return powershell_command(*words) if sys.platform == "win32" else " ".join(map(_quoted, words))
+
+
+def powershell_command(*words: str) -> str:
+    """Return a command that PowerShell reads back as these words, on one line."""
+    line = " ".join(map(_for_powershell, words))
+    # Without `&`, PowerShell reads a quoted program name as a string.
+    return f"& {line}" if words[1:] and line[0] in "'\"" else line
+
+
+def _for_powershell(word: str) -> str:
+    word = word.replace("\0", "\\x00")
+    if _PLAIN_IN_POWERSHELL.fullmatch(word):
+        return word
+    # PowerShell takes typographic quotation marks for plain ones.
+    if word.isprintable():
+        return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", word) + "'"
+    escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", word)
+    return (
+        '"'
+        + "".join(
+            character if character.isprintable() else _powershell_escape(character)
+            for character in escaped
+        )
+        + '"'
+    )
+
+
+def _powershell_escape(character: str) -> str:
+    units = character.encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
+    return "".join(f"$([char]0x{unit})" for unit in units)
+
+
+def is_misread(name: str) -> bool:
+    """Return whether an argument needs `--` before it, lest it be read as an option or target."""
+    return name.startswith("-") or has_scheme(name) or resembles_address(name)
+
+
+def literally(names: Sequence[str]) -> list[str]:
+    """Return names as trailing arguments, after `--` if one looks like an option or a target."""
+    return ["--", *names] if any(map(is_misread, names)) else [*names]
+
+
+def _quoted(word: str) -> str:
+    # No argument can hold a NUL. The shell would cut the word there, which may name something else.
+    word = word.replace("\0", "\\x00")
+    if not word.isprintable():
+        return _escaped(word)
+    quoted = shlex.quote(word)
+    # zsh expands `=ls`, and punctuation after a word would seem to end the command.
+    return f"'{quoted}'" if re.search(r"^=|,$|[^./]\.$", quoted) else quoted
+
+
+def _escape_arguments(verb: str, words: Sequence[str]) -> Sequence[str]:
+    """Escape names and paths with `--` or `./`, so that none is read as an option or a target."""
+    name = verb.partition(" ")[0]
+    if verb == "cli":
+        start = 2 if words[:1] in (("--db",), ("--target",)) else 0
+        # `cli` looks for its options and for a target among the words of the Redis command too.
+        is_safe = not any(_OPTION.match(word) or has_scheme(word) for word in words[start + 1 :])
+        return words if is_safe else (*words[:start], "--", *words[start:])
+    if verb == "queues" and words[:1] == ("restore",):
+        return ("restore", *_escape_arguments("queues restore", words[1:]))
+    takes_paths = verb in _TAKE_PATHS or name in _TAKE_PATHS
+    if not (takes_paths or (name in _TAKE_NAMES and verb != "queues")):
+        return words
+    positions = _argument_positions(verb, words)
+    if takes_paths:
+        # `./` also lets a caller append options. Only an archive has a target among its arguments.
+        needs_prefix = (
+            is_misread if name not in ("archive", "restore") else lambda word: word[:1] == "-"
+        )
+        return [
+            f"./{word}" if index in positions and needs_prefix(word) else word
+            for index, word in enumerate(words)
+        ]
+    arguments = [words[index] for index in positions]
+    if not any(map(is_misread, arguments)):
+        return words
+    options = [word for index, word in enumerate(words) if index not in positions and word != "--"]
+    return (*options, "--", *arguments)
+
+
+def _argument_positions(verb: str, words: Sequence[str]) -> list[int]:
+    """Return the positions of the words that are neither options nor their values."""
+    positions: list[int] = []
+    is_value = False
+    for index, word in enumerate(words):
+        if word == "--" and not is_value and words[index + 1 :] and verb not in _TAKE_PATHS:
+            return [*positions, *range(index + 1, len(words))]
+        is_option = bool(_OPTION.fullmatch(word))
+        if not (is_option or is_value):
+            positions.append(index)
+        is_value = is_option and word not in _FLAGS
+    minimum = _MIN_ARGUMENTS.get(verb, 0)
+    if len(positions) >= minimum or (verb, *words[:1]) == ("queues resume", "--restored"):
+        return positions
+    if len(words) <= minimum:
+        return [*range(len(words))]
+    return positions or [1 if words[0] == "--undo" else 0]
+
+
+def _escaped(word: str) -> str:
+    plain = (
+        char
+        if char.isprintable() and char not in "\\'"
+        else "".join(f"\\{byte:03o}" for byte in char.encode(errors="surrogateescape"))
+        for char in word
+    )
+    return f"$'{''.join(plain)}'"
+
+
+@dataclass(frozen=True)
+class Commands:
+    """Composes commands for the same target; none contains a password."""
+
+    address: str | None = None
+    """The target to name in commands; None if they find it by default."""
+    password_file: str | None = None
+    """The value of --password-file; `-` asks for the password."""
+    tls: Tls = NO_FILES
+    context: str | None = None
+    """The context of the kubeconfig."""
+    namespace: str = ""
+    """The deployment's namespace."""
+    spec_namespace: str = ""
+    """The namespace in the spec."""
+    spec_file: str | None = None
+    environment: str | None = None
+    master_name: str | None = None
+    """The value of --master-name."""
+    master_of: tuple[str, str] | None = None
+    """The addresses of a sentinel and of its master. Redis commands are sent to the master."""
+    saved_jobs: str = SAVED_JOBS
+    """The file into which advice exports the jobs before a risky step."""
+
+    def sturdis(self, verb: str, *words: str) -> str:
+        """Return a Sturdis command; `verb` includes the subcommand, as in `queues clean`.
+
+        A name or path among the words stays one, whatever it looks like. Where an optional name
+        could be spelled like an option, as the second of two job ids, pass it through `literally`.
+        """
+        name, _space, task = verb.partition(" ")
+        target = [self.address] if self.address and name in WITH_ADDRESS else []
+        is_for_master = verb == "cli" and words[:1] != ("sentinel",)
+        if is_for_master and self.master_of and target == [self.master_of[0]]:
+            target = [self.master_of[1]]
+        if target and (task or verb in ("cli", "copy", "probe")):
+            target = ["--target", *target]
+        options, rest = option_words(self._options(name)), _escape_arguments(verb, words)
+        if self.tls.insecure and name in WITH_TARGET:
+            options.append("--tls-insecure")
+        is_in_cluster = self.context or "--context" in rest  # its pod has the keys
+        pairs = key_options if name in _TAKE_KEYS and not is_in_cluster else []
+        keys = [word for pair in pairs for word in pair]
+        return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
+
+    def repeated(self, verb: str, *typed: str) -> str:
+        """Return the command line that the user typed, to suggest running it again."""
+        if verb == "queues export" and typed[-2:-1] == ("--output",):
+            return self.sturdis(verb, *typed[-2:], *literally(typed[:-2]))
+        return self.sturdis(verb, *(literally(typed) if verb in _TAKE_QUEUE_LISTS else typed))
+
+    def redis(self, *words: str, db: int | None = None) -> str:
+        """Return a command that sends a Redis command to the target.
+
+        Args:
+            words: The Redis command.
+            db: Its database; None: that of the target.
+        """
+        return self.sturdis("cli", *(() if db is None else ("--db", str(db))), *words)
+
+    def kubectl(self, *words: str, namespace: str | None = None) -> str:
+        """Return a command of kubectl.
+
+        Args:
+            words: The words after its options.
+            namespace: None: the deployment's; empty: none, for objects without one.
+        """
+        where = self.namespace if namespace is None else namespace
+        options = option_words({"--context": self.context, "-n": where})
+        return shell_command("kubectl", *options, *words)
+
+    def _options(self, verb: str) -> Mapping[str, str | None]:
+        options: dict[str, str | None] = {}
+        if verb in WITH_CONTEXT:
+            options["--context"] = self.context
+        if verb in WITH_NAMESPACE and self.namespace != self.spec_namespace:
+            options["-n"] = self.namespace
+        if verb in WITH_SPEC and (
+            self.context or verb != "cli"
+        ):  # `cli` uses the spec only in a cluster
+            options |= {"--spec": self.spec_file, "--env": self.environment}
+        return options | self.reach_options() if verb in WITH_TARGET else options
+
+    def reach_options(self) -> dict[str, str | None]:
+        """Return the connection options (password file, TLS, master name) and their values."""
+        options = {"--password-file": self.password_file, "--tls-ca": self.tls.ca}
+        options |= {"--tls-cert": self.tls.cert, "--tls-key": self.tls.key}
+        options["--tls-server-name"] = self.tls.server_name
+        return options | {"--master-name": self.master_name}
+
+    def archive_options(self) -> tuple[str, ...]:
+        """Return the connection options for `archive` and `restore`, as command-line words."""
+        if self.context:
+            return tuple(option_words(self._options("restore")))
+        insecure = ["--tls-insecure"] if self.tls.insecure else []
+        return (*option_words(self.reach_options()), *insecure)
+
+
+def option_words(options: Mapping[str, str | None]) -> list[str]:
+    """Return the options that have a value as words of a command."""
+    return [word for option, value in options.items() if value for word in (option, value)]
+
+
+PLAIN = Commands()
+"""Commands without a target."""
+
+
+def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]) -> str:
+    """Return the `sturdis restore` command that brings back the jobs of some queues.
+
+    Args:
+        store: The archive.
+        which: The options that choose the queues.
+        into: The target and its `archive_options`. A deployment has an empty target.
+        to: The words after `--to`.
+    """
+    if namespace := pod_namespace():
+        # This pod has neither a server program nor the memory for the data, and it cannot know
+        # what the reader's kubeconfig calls its cluster.
+        words = shell_command("-n", namespace, *which, "--to", *to)
+        return f'{PLAIN_NAME} restore --context "$(kubectl config current-context)" {words}'
+    target, *options = into
+    destination = ("--into", target) if target else ()
+    return PLAIN.sturdis("restore", store, *which, *destination, *options, "--to", *to)

@@ -1,0 +1,448 @@
+"""Kubernetes objects as plain values: kinds, references, and differences."""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from itertools import zip_longest
+from typing import Any
+
+from msgspec import Struct
+
+from sturdis.text.units import shortened
+
+Manifest = dict[str, Any]
+"""A Kubernetes object as plain values."""
+
+
+class Kind(Struct, frozen=True):
+    """A kind of Kubernetes object."""
+
+    group: str
+    """Empty: the core group."""
+    version: str
+    kind: str
+    plural: str
+    namespaced: bool = True
+
+    @property
+    def api_version(self) -> str:
+        """The value of apiVersion."""
+        return f"{self.group}/{self.version}" if self.group else self.version
+
+    @property
+    def resource(self) -> str:
+        """Its name in RBAC: statefulsets.apps."""
+        return f"{self.plural}.{self.group}" if self.group else self.plural
+
+    def manifest(self, **fields: Any) -> Manifest:
+        """Return an object of this kind, with the fields in the given order."""
+        return {"apiVersion": self.api_version, "kind": self.kind, **fields}
+
+
+NAMESPACE = Kind("", "v1", "Namespace", "namespaces", namespaced=False)
+NODE = Kind("", "v1", "Node", "nodes", namespaced=False)
+POD = Kind("", "v1", "Pod", "pods")
+SERVICE = Kind("", "v1", "Service", "services")
+SECRET = Kind("", "v1", "Secret", "secrets")
+CONFIG_MAP = Kind("", "v1", "ConfigMap", "configmaps")
+EVENT = Kind("", "v1", "Event", "events")
+CLAIM = Kind("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+VOLUME = Kind("", "v1", "PersistentVolume", "persistentvolumes", namespaced=False)
+STATEFUL_SET = Kind("apps", "v1", "StatefulSet", "statefulsets")
+DEPLOYMENT = Kind("apps", "v1", "Deployment", "deployments")
+DAEMON_SET = Kind("apps", "v1", "DaemonSet", "daemonsets")
+REVISION = Kind("apps", "v1", "ControllerRevision", "controllerrevisions")
+JOB = Kind("batch", "v1", "Job", "jobs")
+CRON_JOB = Kind("batch", "v1", "CronJob", "cronjobs")
+NETWORK_POLICY = Kind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
+DISRUPTION_BUDGET = Kind("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets")
+STORAGE_CLASS = Kind("storage.k8s.io", "v1", "StorageClass", "storageclasses", namespaced=False)
+CSI_DRIVER = Kind("storage.k8s.io", "v1", "CSIDriver", "csidrivers", namespaced=False)
+SERVICE_MONITOR = Kind("monitoring.coreos.com", "v1", "ServiceMonitor", "servicemonitors")
+PROMETHEUS_RULE = Kind("monitoring.coreos.com", "v1", "PrometheusRule", "prometheusrules")
+
+KINDS = (
+    NAMESPACE, NODE, POD, SERVICE, SECRET, CONFIG_MAP, EVENT, CLAIM, VOLUME, STATEFUL_SET,
+    DEPLOYMENT, REVISION, CRON_JOB, NETWORK_POLICY, DISRUPTION_BUDGET, STORAGE_CLASS,
+    SERVICE_MONITOR, PROMETHEUS_RULE, DAEMON_SET, JOB,
+)  # fmt: skip
+"""Every kind that Sturdis reads or writes."""
+
+
+class Ref(Struct, frozen=True):
+    """A reference to an object."""
+
+    kind: Kind
+    name: str
+    namespace: str = ""
+
+    def __str__(self) -> str:
+        """Return the reference in kubectl's form: `statefulset/redis`, or `statefulsets`."""
+        return f"{self.kind.kind.lower()}/{self.name}" if self.name else self.kind.resource
+
+
+def class_of(claim: Manifest | None) -> str:
+    """Return the name of a claim's StorageClass; empty: it has none."""
+    return str((claim or {"spec": {}})["spec"].get("storageClassName") or "")
+
+
+def claims_of(pod_spec: Mapping[str, Any]) -> dict[str, str]:
+    """Return the claim of each volume of a pod that has one, by the name of the volume."""
+    return {
+        volume["name"]: volume["persistentVolumeClaim"]["claimName"]
+        for volume in pod_spec.get("volumes") or ()
+        if "persistentVolumeClaim" in volume
+    }
+
+
+def selects(service: Manifest, pod: Manifest) -> bool:
+    """Return whether the selector of a Service matches the labels of a pod."""
+    selector = service["spec"].get("selector") or {}
+    labels = pod["metadata"].get("labels") or {}
+    return bool(selector) and selector.items() <= labels.items()
+
+
+def readiness(manifest: Manifest) -> Manifest:
+    """Return the condition Ready of a pod or node; empty: it has none."""
+    conditions = (manifest.get("status") or {}).get("conditions") or ()
+    return next((condition for condition in conditions if condition["type"] == "Ready"), {})
+
+
+def is_ready(manifest: Manifest) -> bool:
+    """Return whether a pod or node is Ready."""
+    return bool(readiness(manifest).get("status") == "True")
+
+
+def ready_pods(workload: Manifest) -> tuple[int, int]:
+    """Return how many pods of a Deployment or DaemonSet are ready, and how many it should have."""
+    status = workload.get("status") or {}
+    if workload["kind"] == DAEMON_SET.kind:
+        return status.get("numberReady", 0), status.get("desiredNumberScheduled", 0)
+    return status.get("readyReplicas", 0), workload["spec"].get("replicas", 1)
+
+
+def kind_of(manifest: Manifest) -> Kind:
+    """Return the kind of an object that Sturdis renders.
+
+    Raises:
+        KeyError: Its kind is not in `KINDS`.
+    """
+    wanted = (manifest["apiVersion"], manifest["kind"])
+    return {(kind.api_version, kind.kind): kind for kind in KINDS}[wanted]
+
+
+def ref_of(manifest: Manifest) -> Ref:
+    """Return the reference to an object that Sturdis renders."""
+    meta = manifest["metadata"]
+    return Ref(kind_of(manifest), meta["name"], meta.get("namespace", ""))
+
+
+class Item(str):
+    """A step in a path that identifies an item of a list: its position, or its name."""
+
+    __slots__ = ()
+
+
+FieldPath = tuple[str, ...]
+"""The path of a value in an object: keys of mappings, and an `Item` for each list."""
+
+
+class Absence(Enum):
+    """Stands for a missing value, in contrast to null."""
+
+    ABSENT = "nothing"
+
+    def __bool__(self) -> bool:
+        return False
+
+
+ABSENT = Absence.ABSENT
+
+Pairs = Iterable[tuple[str, Any, Any]]
+PairItems = Callable[[Sequence[Any], Sequence[Any]], Pairs | None]
+"""Matches the items of two lists, or returns None to compare the lists as a whole."""
+
+
+def differences(
+    before: Any, after: Any, pair_items: PairItems, path: FieldPath = ()
+) -> Iterator[tuple[FieldPath, Any, Any]]:
+    """Yield each difference: the path, the old value, and the new one.
+
+    In each mapping removed keys come first, the others in the order of `after`.
+    """
+    pairs: Pairs | None = None
+    if isinstance(before, dict) and isinstance(after, dict):
+        pairs = _pair_keys(before, after)
+    elif _is_list(before) and _is_list(after):
+        pairs = pair_items(before, after)
+    if pairs is not None:
+        for step, old, new in pairs:
+            yield from differences(old, new, pair_items, (*path, step))
+    elif type(before) is not type(after) or before != after:
+        yield path, before, after
+
+
+def _is_list(value: Any) -> bool:
+    return isinstance(value, (list, tuple))
+
+
+def _pair_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> Pairs:
+    keys = (*(key for key in before if key not in after), *after)
+    return ((key, before.get(key, ABSENT), after.get(key, ABSENT)) for key in keys)
+
+
+def _pair_positions(before: Sequence[Any], after: Sequence[Any]) -> Pairs:
+    pairs = enumerate(zip_longest(before, after, fillvalue=ABSENT))
+    return ((Item(position), *pair) for position, pair in pairs)
+
+
+NAMING = ("name", "alert", "containerPort", "port", "mountPath", "ip", "key")
+"""Fields that may identify the items of a list; the first that does is used."""
+
+NAMELESS = Item()
+
+
+def _pair_by_identity(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
+    """Pair objects by a field that identifies them, else by position; None for other lists."""
+    if not all(isinstance(item, Mapping) for item in (*before, *after)):
+        return None
+    for field in NAMING:
+        old, new = ({_name(item, field): item for item in items} for items in (before, after))
+        if NAMELESS not in old | new and (len(old), len(new)) == (len(before), len(after)):
+            return _pair_keys(old, new)
+    return _pair_positions(before, after)
+
+
+def _name(item: Mapping[str, Any], field: str) -> Item:
+    value = item.get("metadata", item).get(field)
+    return Item(value) if isinstance(value, str | int) else NAMELESS
+
+
+_PLAIN = re.compile(r"[A-Za-z0-9_]+")
+
+
+def field_name(path: FieldPath) -> str:
+    """Return a path as messages show it: `spec.ports[redis].port`, `data[redis.conf]`."""
+    steps = (
+        f".{step}" if _PLAIN.fullmatch(step) and not isinstance(step, Item) else f"[{step}]"
+        for step in path
+    )
+    return "".join(steps).removeprefix(".")
+
+
+Operation = dict[str, Any]
+
+
+def patch(old: Any, new: Any) -> list[Operation]:
+    """Return the operations of a JSON patch that turns `old` into `new`.
+
+    Lists of the same length are compared item by item; others are replaced.
+    """
+    return [_operation(*difference) for difference in differences(old, new, _pair_equal_lengths)]
+
+
+def _pair_equal_lengths(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
+    return _pair_positions(before, after) if len(before) == len(after) else None
+
+
+def _operation(path: FieldPath, old: Any, new: Any) -> Operation:
+    pointer = "".join(f"/{step.replace('~', '~0').replace('/', '~1')}" for step in path)
+    if new is ABSENT:
+        return {"op": "remove", "path": pointer}
+    return {"op": "add" if old is ABSENT else "replace", "path": pointer, "value": new}
+
+
+CLOSED = frozenset({"data", "limits", "matchLabels", "nodeSelector", "requests", "selector"})
+"""Mappings in which an additional entry is drift, since only the owner fills them in."""
+
+DRIFT_SHOWN = 60
+"""Characters of a value that a message shows."""
+
+
+class Drift(Struct, frozen=True):
+    """A field that differs from the wanted object."""
+
+    path: str
+    """In the form of `field_name`."""
+    wanted: str
+    live: str
+
+    def __str__(self) -> str:
+        return f"{self.path} {self.live}, not {self.wanted}"
+
+
+def drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
+    """Yield each field of `wanted` that is missing or different in `live`.
+
+    Additional fields of `live` do not count, since the API server and controllers fill them in,
+    except in lists and in mappings such as selectors. Empty values count as missing, as for the API
+    server.
+    """
+    for field_path, actual, expected in differences(live, wanted, _pair_by_identity, path):
+        if (actual or expected) and not (expected is ABSENT and _may_be_filled_in(field_path)):
+            yield _drift(field_name(field_path), expected, actual)
+
+
+def _may_be_filled_in(path: FieldPath) -> bool:
+    """Return whether others may add a field; `CLOSED` does not apply to items such as a volume."""
+    *_, parent, key = ("", *path)
+    return not isinstance(key, Item) and (isinstance(parent, Item) or parent not in CLOSED)
+
+
+def _drift(path: str, wanted: Any, live: Any) -> Drift:
+    """Return the drift with shortened values; of multi-line text, the first differing line."""
+    if isinstance(wanted, str) and isinstance(live, str) and "\n" in wanted:
+        wanted, live = _first_line(wanted, live), _first_line(live, wanted)
+    elif wanted is ABSENT and isinstance(live, Mapping):
+        return Drift(path, ABSENT.value, "is set")
+    return Drift(path, *(_readable(value, path, DRIFT_SHOWN) for value in (wanted, live)))
+
+
+def _first_line(text: str, other: str) -> str | Absence:
+    """Return the first line that `other` lacks, preferably one that is not a comment."""
+    known = set(other.splitlines())
+    new_lines = [line.strip() for line in text.splitlines() if line not in known]
+    return next(
+        (line for line in new_lines if not line.startswith("#")), next(iter(new_lines), ABSENT)
+    )
+
+
+SERVERS_OWN = (
+    "managedFields", "resourceVersion", "generation", "creationTimestamp", "uid", "selfLink",
+    "generateName", "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers",
+)  # fmt: skip
+"""Metadata that the API server manages."""
+
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
+"""Annotation of kubectl with a copy of the whole object, which may contain passwords."""
+
+LINES_SHOWN = 12
+"""Lines of a text's difference that are shown; further ones are counted."""
+
+SECRET_KIND = re.compile(
+    r"pass|auth|secret|token|credential|--user\b|^\s*user\b|rename-command|://[^/\s]*@",
+    re.IGNORECASE,
+)
+"""Signs that a variable, an argument or a line of text may contain a password."""
+
+WRITTEN = ("spec.template", "data", "binaryData", "metadata.annotations")
+"""Fields with free text, which may contain passwords."""
+
+HARMLESS = frozenset({
+    "image", "imagePullPolicy", "name", "mountPath", "subPath", "protocol", "cpu", "memory",
+    "restartPolicy", "dnsPolicy", "claimName", "terminationMessagePolicy",
+})  # fmt: skip
+"""Pod fields that hold no secrets, so their values are shown even in foreign objects."""
+
+DIGEST = re.compile(r"[0-9a-f]{40,}")
+
+HIDDEN = "(not shown: it may contain a password)"
+OF_OTHERS = "(not shown: others wrote it)"
+
+
+class Change(Struct, frozen=True):
+    """A field that would change."""
+
+    path: str
+    """The field, as in `spec.template.spec.containers[redis].image`."""
+    before: str
+    after: str
+    lines: tuple[str, ...] = ()
+    """The difference of a text of several lines: `- …` and `+ …`."""
+
+    def __str__(self) -> str:
+        if not self.lines:
+            return f"{self.path}: {self.before} → {self.after}"
+        shown = self.lines[:LINES_SHOWN]
+        more = len(self.lines) - len(shown)
+        rest = (f"… and {more} more lines",) if more else ()
+        return "\n".join((f"{self.path}:", *(f"  {line}" for line in (*shown, *rest))))
+
+
+def readable_differences(
+    before: Manifest, after: Manifest, *, foreign: bool = False
+) -> tuple[Change, ...]:
+    """Return every field that would change, except those that the API server manages.
+
+    Args:
+        before: The present object.
+        after: The object after the change.
+        foreign: Whether others wrote the present object, so that its free texts are not shown.
+    """
+    changes = differences(
+        _without_server_fields(before), _without_server_fields(after), _pair_by_identity
+    )
+    return tuple(
+        _change(field_name(path), old, new, foreign=foreign)
+        for path, old, new in changes
+        if not (_is_unset(old) and _is_unset(new))
+    )
+
+
+def _is_unset(value: Any) -> bool:
+    return value is None or value is ABSENT
+
+
+def _without_server_fields(manifest: Manifest) -> Manifest:
+    meta = {key: value for key, value in manifest["metadata"].items() if key not in SERVERS_OWN}
+    annotations = {
+        key: value for key, value in (meta.get("annotations") or {}).items() if key != LAST_APPLIED
+    }
+    meta = {key: value for key, value in meta.items() if key != "annotations"}
+    rest = {key: value for key, value in manifest.items() if key not in {"metadata", "status"}}
+    return {"metadata": meta | ({"annotations": annotations} if annotations else {}), **rest}
+
+
+def _change(path: str, before: Any, after: Any, *, foreign: bool) -> Change:
+    is_masked = foreign and path.startswith(WRITTEN)
+    key = path.rpartition(".")[2]
+    if isinstance(before, str) and isinstance(after, str) and "\n" in before + after:
+        lines = _diff_lines("" if is_masked else before, after)
+        masked_line = (f"- {OF_OTHERS}",) if is_masked and before else ()
+        return Change(path, "a text", "another", (*masked_line, *lines))
+    harmless = HARMLESS if path.startswith("spec.template") else frozenset()
+    shown = _masked(before, key, harmless) if is_masked else before
+    old = OF_OTHERS if is_masked and isinstance(before, str) and shown != before else None
+    return Change(path, old or _readable(shown, path), _readable(after, path))
+
+
+def _masked(value: Any, key: str, harmless: Collection[str]) -> Any:
+    """Return a value with every string masked, except those under `harmless` keys."""
+    if isinstance(value, Mapping):
+        return {inner: _masked(item, inner, harmless) for inner, item in value.items()}
+    if _is_list(value):
+        return [_masked(item, key, harmless) for item in value]
+    return value if key in harmless or not isinstance(value, str) else "…"
+
+
+def _diff_lines(before: str, after: str) -> Iterator[str]:
+    import difflib
+
+    compared = difflib.unified_diff(before.splitlines(), after.splitlines(), n=0, lineterm="")
+    for line in list(compared)[2:]:
+        if not line.startswith("@@"):
+            text = HIDDEN if SECRET_KIND.search(line[1:]) and line[1:2] != "#" else line[1:]
+            yield shortened(f"{line[0]} {text}", 160)
+
+
+def _readable(value: Any, path: str, max_length: int = 120) -> str:
+    if _is_unset(value):
+        return ABSENT.value
+    if isinstance(value, str) and DIGEST.fullmatch(value):
+        return f"{value[:12]}…"
+    text = _one_line(value)
+    context = f"{path} {text}" if path.endswith(".value") else text  # the path names the variable
+    is_suspicious = path.startswith(WRITTEN) and SECRET_KIND.search(context)
+    return HIDDEN if is_suspicious else shortened(text, max_length)
+
+
+def _one_line(value: Any) -> str:
+    if isinstance(value, str):
+        return value if value and value == value.strip() and "\n" not in value else repr(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{key}: {_one_line(item)}" for key, item in value.items()) + "}"
+    if _is_list(value):
+        return "[" + ", ".join(map(_one_line, value)) + "]"
+    return str(value)

@@ -1,0 +1,295 @@
+"""Providers of managed Redis: how each is recognised, what it refuses, and what it offers instead.
+
+The rows follow the providers' documentation; none was run for real: docs/managed.md.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Literal
+
+from sturdis.model.address import Address
+from sturdis.model.precautions import MAY_EMPTY, may_empty
+
+VARIABLE = "STURDIS_PROVIDER"
+"""Variable that names the provider where neither the host name nor INFO reveals it."""
+
+
+@dataclass(frozen=True)
+class Provider:
+    """One managed service."""
+
+    key: str
+    name: str
+    settings: str
+    """Where the provider lets users change settings, as a phrase to follow "set maxclients"."""
+    no_eviction: str
+    """How to stop evictions."""
+    persistence: Literal["file", "replicas", "built in"]
+    """What keeps jobs when a node fails: an optional AOF, only replicas, or built-in storage."""
+    durability: str
+    """Advice on how to enable persistence; a description of it if it is always on."""
+    hosts: str = ""
+    """Regular expression of its host names; empty if they do not identify it."""
+    mark: tuple[str, str] | None = None
+    """A field of INFO and a substring of its value, which identify the provider."""
+    refuses: tuple[str, ...] = ()
+    """The commands that the provider refuses, of those that Sturdis would send or advise."""
+    bills_commands: bool = False
+    """Whether each command costs money or quota, on some plans at least."""
+    is_container: bool = False
+    """Whether it runs a stock server, whose release and settings are up to the user."""
+    resizing_keeps_data: bool = False
+    """Whether its documentation says that the data survives the move to a larger plan or node."""
+    shows_some_settings: bool = False
+    """Whether CONFIG works for a few settings, although `refuses` lists it for the others."""
+    info_omits: tuple[str, ...] = ()
+    """Fields that its INFO is known to lack, of those that the checks read."""
+
+    @property
+    def more_durable(self) -> str:
+        """The advice to turn persistence on. No provider promises that the data survives it."""
+        return may_empty(self.durability)
+
+    @property
+    def larger_plan(self) -> str:
+        """The advice to get more memory or connections."""
+        step = f"move to a larger plan or node at {self.name}"
+        return step if self.resizing_keeps_data else may_empty(step)
+
+
+_ADMINISTRATION = ("bgrewriteaof", "bgsave", "config", "replicaof", "save", "shutdown")
+
+PROVIDERS = (
+    Provider(
+        "elasticache-serverless",
+        "ElastiCache Serverless",
+        hosts=r".+\.serverless\.\w+\.cache\.amazonaws\.com(\.cn)?",
+        refuses=(*_ADMINISTRATION, "client list", "latency", "memory", "slowlog"),
+        settings="in the cache's usage limits, its only settings",
+        no_eviction="it always evicts with volatile-lru, which takes the locks of jobs: keep its "
+        "limit for data storage far above the data, or move the jobs to a node-based cluster with "
+        "`migrate --copy`",
+        persistence="built in",
+        durability="it replicates the data across availability zones",
+        bills_commands=True,
+    ),
+    Provider(
+        "elasticache",
+        "ElastiCache",
+        hosts=r".+\.cache\.amazonaws\.com(\.cn)?",
+        mark=("os", "Amazon ElastiCache"),
+        refuses=_ADMINISTRATION,
+        settings="in a custom parameter group of the cluster",
+        no_eviction="set maxmemory-policy to noeviction in a custom parameter group, and assign "
+        "that to the cluster; the default group cannot be changed",
+        persistence="replicas",
+        durability="add a replica, and turn on Multi-AZ with automatic failover",
+    ),
+    Provider(
+        "memorydb",
+        "MemoryDB",
+        hosts=r".+\.memorydb\.[\w-]+\.amazonaws\.com(\.cn)?",
+        mark=("os", "Amazon MemoryDB"),
+        refuses=_ADMINISTRATION,
+        settings="in a custom parameter group of the cluster",
+        no_eviction="set maxmemory-policy to noeviction in the cluster's parameter group",
+        persistence="built in",
+        durability="it stores writes in a transaction log across availability zones",
+        resizing_keeps_data=True,
+    ),
+    Provider(
+        "memorystore",
+        "Memorystore for Redis",
+        refuses=(*_ADMINISTRATION, "acl", "client"),
+        settings="with `gcloud redis instances update`, or in the Google Cloud console",
+        no_eviction="gcloud redis instances update INSTANCE --region REGION "
+        "--update-redis-config maxmemory-policy=noeviction",
+        persistence="replicas",
+        durability="use an instance of the Standard Tier, which has a replica, and turn on RDB "
+        "snapshots",
+        resizing_keeps_data=True,
+    ),
+    Provider(
+        "memorystore-valkey",
+        "Memorystore for Valkey",
+        refuses=(*_ADMINISTRATION, "acl"),
+        settings="with `gcloud memorystore instances update`, or in the Google Cloud console",
+        no_eviction="set maxmemory-policy to noeviction in the instance's configuration in the "
+        "Google Cloud console",
+        persistence="file",
+        durability="turn on AOF persistence for the instance, and give it a replica",
+    ),
+    Provider(
+        "azure-cache",
+        "Azure Cache for Redis",
+        hosts=r".+\.redis\.cache\.(windows\.net|chinacloudapi\.cn|usgovcloudapi\.net)",
+        refuses=(*_ADMINISTRATION, "acl"),
+        settings="in the Azure portal, under Advanced settings",
+        no_eviction="set the Maxmemory policy to noeviction in the Azure portal, under Advanced "
+        "settings",
+        persistence="file",
+        durability="turn on AOF under Data persistence in the Azure portal, which needs the "
+        "Premium tier; the Standard tier has only a replica",
+    ),
+    Provider(
+        "azure-managed",
+        "Azure Managed Redis",
+        hosts=r".+\.(redis|redisenterprise\.cache)\.azure\.net",
+        refuses=_ADMINISTRATION,
+        settings="in the Azure portal, under Advanced settings",
+        no_eviction=may_empty("set the eviction policy to No Eviction in the Azure portal"),
+        persistence="file",
+        durability="turn on high availability and AOF data persistence in the Azure portal",
+    ),
+    Provider(
+        "redis-cloud",
+        "Redis Cloud",
+        hosts=r".+\.(redis-cloud\.com|redislabs\.com|rlrcp\.com|db\.redis\.io)",
+        refuses=_ADMINISTRATION,
+        settings="in the database's configuration in the Redis Cloud console",
+        no_eviction="set the data eviction policy to `no eviction` in the database's configuration",
+        persistence="file",
+        durability="set data persistence to the append-only file in the database's configuration; "
+        "the free plan has none",
+        shows_some_settings=True,
+    ),
+    Provider(
+        "upstash",
+        "Upstash",
+        hosts=r".+\.upstash\.io",
+        mark=("upstash_version", ""),
+        refuses=(*_ADMINISTRATION, "latency", "slowlog"),
+        settings="in the Upstash console",
+        no_eviction="turn Eviction off in the database's configuration in the Upstash console",
+        persistence="built in",
+        durability="it stores all data on disk as well",
+        bills_commands=True,
+        shows_some_settings=True,
+        info_omits=("blocked_clients", "connected_slaves", "rejected_connections", "role"),
+    ),
+    Provider(
+        "heroku",
+        "Heroku Key-Value Store",
+        refuses=_ADMINISTRATION,
+        settings="with the `heroku redis` commands",
+        no_eviction="heroku redis:maxmemory --policy noeviction --app APP",
+        persistence="file",
+        durability="upgrade to a Premium plan; Mini keeps nothing on disk",
+    ),
+    Provider(
+        "render",
+        "Render Key Value",
+        hosts=r"red-[a-z0-9]{20}|[\w-]+-(redis|keyvalue)\.render\.com",
+        refuses=_ADMINISTRATION,
+        settings="in the Render Dashboard",
+        no_eviction="set the instance's Maxmemory Policy to noeviction in the Render Dashboard "
+        f"{MAY_EMPTY}",
+        persistence="file",
+        durability="use a paid instance with the persistence mode Journal + Snapshot; a free one "
+        "keeps nothing on disk",
+    ),
+    Provider(
+        "railway",
+        "Railway",
+        hosts=r".+\.(railway\.internal|proxy\.rlwy\.net)",
+        settings="in the start command of the Railway service",
+        no_eviction=may_empty("add `--maxmemory-policy noeviction` to the service's start command"),
+        persistence="file",
+        durability="add `--appendonly yes` to the service's start command, which only takes "
+        "snapshots by default, and keep the data folder on a Railway volume",
+        is_container=True,
+    ),
+    Provider(
+        "aiven",
+        "Aiven for Valkey",
+        hosts=r".+\.aivencloud\.com",
+        refuses=(*_ADMINISTRATION, "acl"),
+        settings="in the service's advanced configuration",
+        no_eviction="set valkey_maxmemory_policy to noeviction in the service's advanced "
+        "configuration",
+        persistence="replicas",
+        durability="choose a plan with a standby node, and keep valkey_persistence at rdb",
+    ),
+    Provider(
+        "digitalocean",
+        "DigitalOcean Managed Valkey",
+        hosts=r".+\.db\.ondigitalocean\.com",
+        refuses=(*_ADMINISTRATION, "acl"),
+        settings="in the cluster's settings in the control panel",
+        no_eviction="set the eviction policy to noeviction in the cluster's settings",
+        persistence="replicas",
+        durability="add a standby node to the cluster, which needs a plan with 2 GB or more",
+    ),
+)
+"""The known providers. The first that matches a server is used."""
+
+BY_KEY: Mapping[str, Provider] = {provider.key: provider for provider in PROVIDERS}
+
+
+def of_host(host: str) -> Provider | None:
+    """Return the provider that a host name belongs to; nothing is resolved."""
+    name = host.lower().removesuffix(".")
+    return next(
+        (
+            provider
+            for provider in PROVIDERS
+            if provider.hosts and re.fullmatch(provider.hosts, name)
+        ),
+        None,
+    )
+
+
+def of(address: Address, info: Mapping[str, str] = MappingProxyType({})) -> Provider | None:
+    """Return a server's provider, by its address or its INFO; None if none is recognised.
+
+    After a connection, the address already carries the provider that INFO revealed.
+    """
+    certificate_name = address.tls.server_name if address.tls else None
+    if (
+        known := BY_KEY.get(address.provider)
+        or of_host(address.host)
+        or of_host(certificate_name or "")
+    ):
+        return known
+    for provider in PROVIDERS:
+        if (
+            provider.mark
+            and provider.mark[0] in info
+            and provider.mark[1] in info[provider.mark[0]]
+        ):
+            return provider
+    return None
+
+
+def bills_commands(address: Address) -> bool:
+    """Return whether each command to a server may cost money or quota."""
+    provider = of(address)
+    return provider is not None and provider.bills_commands
+
+
+BILLED_SHARE = 10
+"""Samples are this many times smaller where commands are billed."""
+
+
+def sample_size(address: Address, usual: int) -> int:
+    """Return the number of keys or jobs to sample: `usual`, or fewer if commands are billed."""
+    return max(1, usual // BILLED_SHARE) if bills_commands(address) else usual
+
+
+_COMMAND_QUOTA = re.compile(r"ERR max (daily |monthly )?requests? limit exceeded")
+
+STORAGE_QUOTA = "DB capacity quota exceeded"
+"""Part of Upstash's reply to a write, once the plan's storage is used up."""
+
+RAISE_QUOTA = (
+    "raise the plan in the provider's console, or wait until the quota renews. Idle workers use it "
+    "up too: choose a plan with a fixed price, or raise the workers' drainDelay and stalledInterval"
+)
+"""What to do once the plan's commands are used up."""
+
+
+def is_command_quota(reply: str) -> bool:
+    """Return whether an error reply says that the plan's commands are used up."""
+    return _COMMAND_QUOTA.match(reply) is not None

@@ -1,0 +1,223 @@
+"""The checksum at the end of an RDB, and whether the file is intact.
+
+It is a CRC-64 of everything before it, or zero if the server had `rdbchecksum no`; formats below 5
+have none. Redis before 7.0 appended its commands to the RDB, in the same file; newer servers still
+load such a base.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from functools import cache
+from typing import Any
+
+from sturdis.model import servers
+from sturdis.model.rdb import layouts, newer, records
+from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, Record, RecordError, UnknownTypeError
+
+_COMMANDS = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
+"""The start of AOF commands after an RDB: Redis writes SELECT before the first."""
+
+_MISMATCH = "the checksum does not match"
+_NO_CHECKSUM = bytes((records.EOF, *bytes(CHECKSUM_BYTES)))
+
+
+class Checksum(Enum):
+    """What the checksum says about the file."""
+
+    RIGHT = "right"
+    ABSENT = "absent"
+    WRONG = "wrong"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """Whether an RDB is intact."""
+
+    format: servers.Format | None
+    """The format, corrected if the checksum proves the header wrong; None if it is no RDB."""
+    checksum: Checksum
+    end: int
+    """The offset after the checksum, where commands may follow; else the file's size."""
+    problem: str = ""
+    """What is wrong, in one line."""
+    unchecked: str = ""
+    """Why neither its checksum nor its records show that it is intact, in one line."""
+
+    @property
+    def intact(self) -> bool:
+        """Whether nothing is known to be wrong."""
+        return not self.problem
+
+
+@cache
+def _crc64() -> Any:
+    import anycrc
+
+    return anycrc.Model("CRC64-REDIS")
+
+
+def crc64(data: Data | memoryview, value: int = 0) -> int:
+    """Return the CRC-64 of `data`; `value` is that of the bytes before it."""
+    crc: int = _crc64().calc(data, value)
+    return crc
+
+
+def residue(data: Data, end: int) -> int:
+    """Return the CRC-64 of the first `end` bytes: 0 if they end in the checksum of the others."""
+    with memoryview(data) as view, view[:end] as part:
+        return crc64(part)
+
+
+def fits(data: Data) -> bool:
+    """Return whether an RDB's checksum is correct or absent, as a server would check it."""
+    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    if not layouts.has_checksum(format_) or layouts.is_newer(format_):
+        return True
+    return not any(data[-CHECKSUM_BYTES:]) or residue(data, len(data)) == 0
+
+
+def is_end(data: Data, end: int) -> bool:
+    """Return whether an RDB can end at an offset: the file does, or commands follow."""
+    return end == len(data) or _COMMANDS.match(data, end) is not None
+
+
+def possible_ends(data: Data) -> Iterator[int]:
+    """Yield the offsets where the RDB may end: with the file, or before commands."""
+    yield len(data)
+    first = None
+    for commands in _COMMANDS.finditer(data, records.HEADER_BYTES + CHECKSUM_BYTES):
+        end = commands.start()
+        if data[end - CHECKSUM_BYTES - 1] == records.EOF:
+            yield end
+            return
+        first = first or end
+    if first is not None:  # the EOF opcode itself may be damaged
+        yield first
+
+
+def is_stored(data: Data) -> bool:
+    """Return whether an RDB has a checksum, or had one before its end was damaged."""
+    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    return layouts.has_checksum(format_) and _end_without_checksum(data) is None
+
+
+def _end_without_checksum(data: Data) -> int | None:
+    """Return the end of an RDB written with `rdbchecksum no`; None for any other."""
+    ends = possible_ends(data)
+    return next((end for end in ends if data[end - len(_NO_CHECKSUM) : end] == _NO_CHECKSUM), None)
+
+
+def verify(data: Data, *, by_records: bool = False) -> Verdict:
+    """Check an RDB: 0.5 s for 1 GB, and 10 s if its checksum is absent or wrong.
+
+    A format that is newer than all known ones may have another checksum and other encodings. It is
+    called damaged only if the checksum fits the header of a known format.
+
+    Args:
+        data: The RDB, perhaps with commands behind it.
+        by_records: Whether its records must lead to its end too, 10 s for 1 GB: whoever writes a
+            file can hide commands behind the RDB, and make the checksum fit them.
+    """
+    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    if format_ is None:
+        return Verdict(None, Checksum.WRONG, len(data), "the file does not begin as an RDB does")
+    for end in possible_ends(data) if layouts.has_checksum(format_) else ():
+        if data[end - CHECKSUM_BYTES - 1] == records.EOF and residue(data, end) == 0:
+            problem = _hidden(data, end, format_) if by_records else ""
+            return Verdict(format_, Checksum.RIGHT, end, problem)
+    return _wrong_header(data, format_) or _verify_records(data, format_)
+
+
+def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
+    """Return a verdict if the checksum shows that the header's version is damaged; else None."""
+    for end in possible_ends(data):
+        has_room = end > records.HEADER_BYTES + CHECKSUM_BYTES
+        if not has_room or data[end - CHECKSUM_BYTES - 1] != records.EOF:
+            continue
+        if not any(data[end - CHECKSUM_BYTES : end]):
+            continue
+        with memoryview(data) as view, view[records.HEADER_BYTES : end] as body:
+            for written in layouts.with_checksums():
+                if crc64(body, crc64(str(written).encode())) == 0:
+                    problem = f"its header says {format_}, and its checksum is that of {written}"
+                    return Verdict(written, Checksum.WRONG, end, problem)
+    return None
+
+
+def _hidden(data: Data, end: int, format_: servers.Format) -> str:
+    """Return the problem if an RDB's records end before `end`; empty if they do not."""
+    try:
+        records_end = _read_to_end(data).end
+    except RecordError as error:
+        is_unknown = isinstance(error, UnknownTypeError) or layouts.is_newer(format_)
+        return "" if is_unknown else str(error)
+    return "" if records_end == end else f"byte {records_end}: commands follow the end of the RDB"
+
+
+def hides_commands(data: Data, verdict: Verdict) -> bool:
+    """Return whether extra bytes lie between an RDB's end and a valid checksum. 10 s for 1 GB."""
+    try:
+        return verdict.checksum is Checksum.RIGHT and _read_to_end(data).end < verdict.end
+    except RecordError:
+        return False
+
+
+def _verify_records(data: Data, format_: servers.Format) -> Verdict:
+    """Check an RDB whose checksum is absent or wrong."""
+    checksum = Checksum.WRONG if is_stored(data) else Checksum.ABSENT
+    presumed_end = _end_without_checksum(data) or len(data)
+    unchecked = newer.by_format(format_)
+    try:
+        end = find_end(data)
+    except RecordError as error:
+        if unchecked:
+            return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+        if not isinstance(error, UnknownTypeError):
+            return Verdict(format_, Checksum.WRONG, len(data), str(error))
+        if checksum is Checksum.WRONG:
+            return Verdict(format_, checksum, len(data), _MISMATCH)
+        unchecked = newer.by_records(data, [error], has_checksum=False) or str(error)
+        return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+    if not layouts.has_checksum(format_) or not any(data[end - CHECKSUM_BYTES : end]):
+        return Verdict(format_, Checksum.ABSENT, end)
+    return Verdict(format_, Checksum.WRONG, end, "" if unchecked else _MISMATCH, unchecked)
+
+
+def find_newer(data: Data, verdict: Verdict) -> str:
+    """Describe what a newer server wrote in an intact RDB, or return "". 10 s for 1 GB."""
+    if not verdict.intact:
+        return ""
+    if reason := newer.by_format(verdict.format):
+        return reason
+    try:
+        _read_to_end(data)
+    except UnknownTypeError as error:
+        if verdict.checksum is Checksum.RIGHT:
+            return newer.describe(error)
+        return newer.by_records(data, [error], has_checksum=False)
+    except RecordError:
+        pass
+    return ""
+
+
+def find_end(data: Data) -> int:
+    """Return the offset behind an RDB's checksum, by reading all its records.
+
+    Raises:
+        RecordError: One of them cannot be read.
+    """
+    last = _read_to_end(data)
+    if not is_end(data, last.end):
+        raise RecordError(last.start, "data follows the end of the RDB")
+    return last.end
+
+
+def _read_to_end(data: Data) -> Record:
+    """Return the EOF opcode that the records lead to."""
+    reader = records.Reader(data)
+    record = reader.read(records.HEADER_BYTES)
+    while record.kind != records.EOF:
+        record = reader.read(record.end)
+    return record

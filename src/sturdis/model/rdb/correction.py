@@ -1,0 +1,162 @@
+"""Restoring up to three damaged bytes in a row from the checksum.
+
+As polynomials over GF(2), an intact RDB with its checksum is a multiple of the CRC's P(x). The
+remainder of a damaged one is that of the damage alone: D(x) = e(x)·x^t mod P, where e(x) is short
+and t is its distance from the end. D is divided by x until only a short polynomial is left. That
+happens at the damage, and elsewhere only by chance.
+
+The constant terms of D, D/x, D/x² … are a linear recurring sequence: each bit is the XOR of 32
+earlier ones, chosen by P. A short e(x) shows as 40 zeros in a row. Because P(x)² = P(x²), the same
+recurrence holds between blocks of bits, so that XORs of large integers produce the sequence at some
+300 MB/s.
+"""
+
+import mmap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import reduce
+from operator import xor
+
+from sturdis.model.rdb import checksum, records
+from sturdis.model.rdb.records import Data, RecordError, UnknownTypeError
+
+WIDTH = 3
+"""Most damaged bytes that are corrected.
+
+In a file of 1 GB, other damage looks like three bytes in 1 of 1,000 cases, like one byte in 1 of 60
+million. The records must be readable afterwards as well.
+"""
+
+_DEGREE = 64
+_P = 1 << _DEGREE | 0xAD93D23594C935A9
+"""P(x) of CRC-64/Jones, bit i for x^i."""
+_TAPS = tuple(power for power in range(1, _DEGREE + 1) if _P >> power & 1)
+
+_BLOCK_BITS = 1 << 18
+_ZEROS = bytes(4)
+"""The search pattern for 40 zero bits in a row, which always include four whole zero bytes."""
+_OVERLAP = 16
+"""Overlap between two searched blocks, in bytes: enough for a zero run and the next 64 bits."""
+
+
+@dataclass(frozen=True)
+class Correction:
+    """Bytes that were restored."""
+
+    offset: int
+    damaged: bytes
+    restored: bytes
+
+
+def correct(data: mmap.mmap) -> Correction | None:
+    """Restore up to three damaged bytes in a row, in `data` itself.
+
+    Args:
+        data: A writable map; with `mmap.ACCESS_COPY` the file does not change.
+
+    Returns:
+        None if nothing was changed: no such damage, or more than one, explains the checksum, or the
+        records would still not be readable.
+    """
+    candidates = [
+        (end, *damage) for end in checksum.possible_ends(data) for damage in explain(data, end)
+    ]
+    if len(candidates) != 1:
+        return None
+    end, offset, error = candidates[0]
+    damaged = data[offset : offset + len(error)]
+    restored = bytes(map(xor, damaged, error))
+    data[offset : offset + len(error)] = restored
+    if _is_readable(data, end, certain=len(error) == 1):
+        return Correction(offset, damaged, restored)
+    data[offset : offset + len(error)] = damaged
+    return None
+
+
+def _is_readable(data: Data, end: int, *, certain: bool) -> bool:
+    try:
+        return checksum.find_end(data) == end
+    except UnknownTypeError:
+        return certain
+    except RecordError:
+        return False
+
+
+def explain(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
+    """Yield every damage of up to three bytes in a row that explains a wrong checksum.
+
+    Args:
+        data: The file.
+        end: The offset behind the checksum.
+
+    Yields:
+        The offset of the damage, and what to XOR the bytes there with.
+    """
+    remainder = checksum.residue(data, end)
+    if remainder == 0 or not any(data[end - records.CHECKSUM_BYTES : end]):
+        return
+    for shift, error in _short_errors(remainder, 8 * end):
+        bits = error << shift % 8
+        size = (bits.bit_length() + 7) // 8
+        offset = end - shift // 8 - size
+        if size <= WIDTH and offset >= 0:
+            reflected = (int(f"{byte:08b}"[::-1], 2) for byte in bits.to_bytes(size, "big"))
+            yield offset, bytes(reflected)
+
+
+def _short_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
+    """Yield t and e(x) for each short e(x) with e(x)·x^t = D(x) and t below `size`.
+
+    Args:
+        remainder: D(x)·x^64 mod P, reflected: the lowest bit for the highest power.
+        size: The number of bits in the file.
+    """
+    window, start = b"", 0
+    for block in _constant_terms(remainder):
+        window = window[-_OVERLAP:] + block
+        last = len(window) - _OVERLAP + len(_ZEROS) - 1
+        zeros = window.find(_ZEROS, 0, last)
+        while zeros >= 0:
+            at = zeros + len(_ZEROS)
+            while not window[at]:  # 64 zeros in a row would mean that D is 0
+                at += 1
+            bits = int.from_bytes(window[at : at + 9], "little")
+            first = (bits & -bits).bit_length() - 1
+            error = _polynomial(bits >> first)
+            if error < 1 << 8 * WIDTH:
+                yield start + 8 * at + first - _DEGREE, error
+            zeros = window.find(_ZEROS, at, last)
+        start += 8 * (len(window) - _OVERLAP)
+        if start >= size + _DEGREE:
+            return
+
+
+def _constant_terms(remainder: int) -> Iterator[bytes]:
+    """Yield the constant terms of D·x^64, D·x^63, D·x^62 … without end, one bit each."""
+    power = int(f"{remainder:0{_DEGREE}b}"[::-1], 2)
+    blocks = []
+    for _ in range(_DEGREE):
+        blocks.append(power & 1)
+        power = (power ^ _P if power & 1 else power) >> 1
+    size = 1
+    while size < _BLOCK_BITS:
+        for _ in range(_DEGREE):
+            blocks.append(_next_block(blocks))
+        pairs = zip(blocks[::2], blocks[1::2], strict=True)
+        blocks = [low | high << size for low, high in pairs]
+        size *= 2
+    for block in blocks:
+        yield block.to_bytes(size // 8, "little")
+    while True:
+        blocks = [*blocks[1:], _next_block(blocks)]
+        yield blocks[-1].to_bytes(size // 8, "little")
+
+
+def _next_block(blocks: list[int]) -> int:
+    return reduce(xor, [blocks[-tap] for tap in _TAPS])
+
+
+def _polynomial(terms: int) -> int:
+    """Return the polynomial whose repeated division by x has these constant terms."""
+    product = reduce(xor, (_P << power for power in range(_DEGREE) if terms >> power & 1))
+    return product & (1 << _DEGREE) - 1

@@ -1,0 +1,147 @@
+"""Groups the records of a damaged RDB by the SELECTDB opcode that precedes them.
+
+Damage may hide such an opcode, so the keys after a gap may belong to a later database. This module
+says where that is impossible. `placement` decides the rest.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from sturdis.model.rdb import records
+from sturdis.model.rdb.records import Data, Record
+
+
+@dataclass(frozen=True)
+class Run:
+    """Consecutive records of one database. Offsets are in bytes."""
+
+    database: int
+    certain: bool
+    """Whether the structure of the file alone proves that the keys belong to that database."""
+    start: int
+    end: int
+    keys: int
+    expiring: int
+    """How many of the keys have an expiry."""
+
+
+def keys(data: Data, run: Run) -> Iterator[Record]:
+    """Yield the records of a run that hold keys."""
+    reader, at = records.Reader(data), run.start
+    while at < run.end:
+        record = reader.read(at)
+        at = record.end
+        if record.key is not None:
+            yield record
+
+
+def without(
+    data: Data, runs: Iterable[Run], starts: Collection[int]
+) -> tuple[list[Run], list[Run]]:
+    """Split the records at these offsets out of some runs. Return (the rest, those records)."""
+    if not starts:
+        return list(runs), []
+    remaining: list[Run] = []
+    dropped: list[Run] = []
+    for run in runs:
+        part: Run | None = None
+        for record in keys(data, run):
+            expiring = int(record.expires)
+            if record.start in starts:
+                dropped.append(
+                    replace(run, start=record.start, end=record.end, keys=1, expiring=expiring)
+                )
+                remaining += [part] if part else []
+                part = None
+            elif part is None:
+                part = replace(run, start=record.start, end=record.end, keys=1, expiring=expiring)
+            else:
+                part = replace(
+                    part, end=record.end, keys=part.keys + 1, expiring=part.expiring + expiring
+                )
+        remaining += [part] if part else []
+    return remaining, dropped
+
+
+@dataclass
+class _OpenRun:
+    start: int
+    end: int
+    keys: int = 0
+    expiring: int = 0
+
+
+SMALLEST_RECORD = 6
+"""The bytes of a string with a very short key and value. It bounds the keys that a gap can hide."""
+
+
+class Database:
+    """Collects the records after a SELECTDB opcode.
+
+    Args:
+        number: The database it names.
+        start: The offset after it.
+        certain: False for the records before the first readable SELECTDB.
+    """
+
+    def __init__(self, number: int, start: int, *, certain: bool) -> None:
+        self.number = number
+        self.announced = 0
+        """Number of keys by RESIZEDB; 0 if that was not read."""
+        self.keys = 0
+        self.most_hidden_keys = 0
+        """How many keys would fit into the gaps so far."""
+        self.is_out_of_order = False
+        """Whether its SELECTDB breaks the ascending order, and so may come from a stale page."""
+        self._start = start
+        self._is_selected = certain
+        self._runs: list[_OpenRun] = []
+        self._first_after_gap: int | None = None
+        self._first_doubtful: int | None = None
+        """Index of the first run that may belong to a later database."""
+
+    def add(self, record: Record) -> None:
+        """Add the record of a key, or an opcode about the keys."""
+        if record.kind == records.RESIZEDB:
+            if record.start == self._start:
+                self.announced = record.numbers[0]
+            return
+        if not self._runs or self._runs[-1].end != record.start:
+            self._runs.append(_OpenRun(record.start, record.start))
+        run = self._runs[-1]
+        run.end = record.end
+        if record.key is not None:
+            self.keys += 1
+            run.keys += 1
+            run.expiring += record.expires
+
+    def add_gap(self, size: int) -> None:
+        """Record `size` unreadable bytes.
+
+        If the gaps could hold all remaining keys of this database, they may also hide a SELECTDB.
+        """
+        self.most_hidden_keys += size // SMALLEST_RECORD
+        if self._first_after_gap is None:
+            self._first_after_gap = len(self._runs)
+        may_end_here = self.keys + self.most_hidden_keys >= self.announced
+        if self._first_doubtful is None and may_end_here:
+            self._first_doubtful = len(self._runs)
+
+    def runs(self, following: int | None) -> Iterator[Run]:
+        """Yield the runs between the gaps. Those that may belong elsewhere are not `certain`.
+
+        Args:
+            following: The database that the next SELECTDB names, if there is one.
+        """
+        first_doubtful = self._first_doubtful_run(following)
+        for index, run in enumerate(self._runs):
+            if run.keys:
+                certain = first_doubtful is None or index < first_doubtful
+                yield Run(self.number, certain, run.start, run.end, run.keys, run.expiring)
+
+    def _first_doubtful_run(self, following: int | None) -> int | None:
+        if self.is_out_of_order:
+            return self._first_after_gap
+        if following == self.number + 1:  # no database lies between the two
+            return None
+        return self._first_doubtful if self._is_selected else self._first_after_gap

@@ -1,0 +1,200 @@
+"""Rewrites the records of Redis 7.4 and later in the format of Redis 7.2, which Valkey reads too.
+
+That is called the shared format here. See docs/decisions/servers.md#newer-archives.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from sturdis.model import servers
+from sturdis.model.rdb import checksum, layouts, packed, records, templates, values
+from sturdis.model.rdb.encoding import Data, length, skip_string, string
+from sturdis.model.rdb.records import CHECKSUM_BYTES, Reader, Record
+from sturdis.model.rdb.writer import encode_length, plain_value
+from sturdis.model.servers import Format
+
+SHARED = Format("REDIS", servers.NEWEST_SHARED_RDB)
+
+NOBODY = b""
+"""The consumer that gets the entries which XNACK has released; XPENDING of Redis shows the same."""
+
+_MODULE, _SHARED_STREAM, _LAST_SHARED_TYPE = 7, 21, 21
+_TIME_BYTES, _ENTRY_ID_BYTES = 8, 16
+_FIRST_OF_VALKEY = 80
+_FOOTER_BYTES = 2 + CHECKSUM_BYTES
+"""A DUMP ends with the version of its format, and a checksum."""
+
+_MODULE_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+
+
+class Value(NamedTuple):
+    """A value in the Redis 7.2 format, plus the details that this format cannot hold."""
+
+    kind: int
+    content: bytes
+    field_expiries: Sequence[tuple[bytes, int]] = ()
+    """Fields of a hash, each with its expiry in ms since 1970."""
+    had_producers: bool = False
+    """Whether it is a stream that remembered the messages of idempotent producers."""
+
+
+class NewerType(NamedTuple):
+    """A type that the shared format lacks."""
+
+    name: str
+
+
+def shared_format(format_: Format) -> Format:
+    """Return the format itself if the embedded server reads it, else the newest that it does.
+
+    Relabelling is safe because the reader rejects every type and opcode that it does not know.
+    """
+    newest = SHARED if format_.magic == "REDIS" else Format("VALKEY", layouts.NEWEST["VALKEY"])
+    return newest if format_.version > newest.version else format_
+
+
+def value_of(reader: Reader, record: Record) -> Value | NewerType | None:
+    """Convert a key's value to the Redis 7.2 format; None if it needs no conversion.
+
+    Raises:
+        ValueError: It is damaged; also `IndexError`.
+    """
+    data, kind = reader.data, record.kind
+    if kind == _MODULE:
+        return NewerType(f"module type {module_name(data, record.value)}")
+    if kind <= _LAST_SHARED_TYPE or (reader.format and reader.format.magic == "VALKEY"):
+        return None
+    if kind in layouts.STREAMS:
+        return _stream(data, record)
+    if kind in layouts.HASHES_WITH_TTLS or kind in templates.TYPES:
+        content = plain_value("hash", list(values.elements(data, record)))
+        return Value(layouts.HASH, content, list(_field_expiries(data, record)))
+    return NewerType("array" if kind == layouts.ARRAY else f"type {kind}")
+
+
+def has_metadata(data: Data, record: Record) -> bool:
+    """Return whether a module has attached data to a key."""
+    return data[_after_usage(data, record.start)] != record.kind
+
+
+def with_value(data: Data, record: Record, value: Value | None) -> bytes:
+    """Return a key's record without module metadata. A `value` of None keeps the old one."""
+    key = record.key or b""
+    kind, content = value[:2] if value else (record.kind, data[record.value : record.end])
+    usage = data[record.start : _after_usage(data, record.start)]
+    return b"".join((usage, bytes((kind,)), encode_length(len(key)), key, content))
+
+
+def _after_usage(data: Data, at: int) -> int:
+    """Skip the expiry, idle time and frequency of a key, which Redis writes before its metadata."""
+    if data[at] == records.EXPIRY_MS:
+        at += 1 + _TIME_BYTES
+    if data[at] == records.IDLE:
+        at = length(data, at + 1)[1]
+    return at + 2 if data[at] == records.FREQUENCY else at
+
+
+def module_name(data: Data, at: int) -> str:
+    """Return the name in the id of a module's type: nine letters of six bits, then a version."""
+    number = length(data, at)[0]
+    return "".join(_MODULE_LETTERS[number >> shift & 0x3F] for shift in range(58, 9, -6))
+
+
+def module_holds_data(data: Data, record: Record) -> bool:
+    """Return whether a module's auxiliary record holds more than counters.
+
+    The image redis:8 loads modules that may write such a record although nobody uses them. Whatever
+    a user creates, such as a search index, has a name.
+    """
+    strings: list[int] = []
+    layouts.skip_module_fields(data, length(data, record.start + 1)[1], strings)
+    return bool(strings)
+
+
+def _dump_format(payload: bytes) -> Format:
+    version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
+    return Format("VALKEY" if version >= _FIRST_OF_VALKEY else "REDIS", version)
+
+
+def read_dump(payload: bytes) -> tuple[Reader, Record]:
+    """Return the argument of a RESTORE as the record of a key.
+
+    Raises:
+        RecordError: It is damaged, or of an unknown type.
+    """
+    header = str(_dump_format(payload)).encode()
+    reader = Reader(header + payload[:1] + b"\x01k" + payload[1:-_FOOTER_BYTES])
+    return reader, reader.read(records.HEADER_BYTES)
+
+
+def as_dump(payload: bytes, value: Value | None = None) -> bytes:
+    """Convert a DUMP or FUNCTION DUMP payload to a format that the embedded server reads.
+
+    `value`, if given, replaces its content. A payload that it already reads is returned unchanged.
+    """
+    written = _dump_format(payload)
+    if (readable := shared_format(written)) == written:
+        return payload
+    body = bytes((value.kind,)) + value.content if value else payload[:-_FOOTER_BYTES]
+    body += readable.version.to_bytes(2, "little")
+    return body + checksum.crc64(body).to_bytes(CHECKSUM_BYTES, "little")
+
+
+def _field_expiries(data: Data, record: Record) -> Iterator[tuple[bytes, int]]:
+    if record.kind in templates.TYPES:
+        return
+    if record.kind in values.PACKED:
+        triples = packed.listpack(string(data, record.strings[0])[0])
+        for field, expiry in zip(triples[::3], map(int, triples[2::3]), strict=True):
+            if expiry:
+                yield field, expiry
+        return
+    at, base = record.value, 0
+    if record.kind == layouts.REDIS_HASH_WITH_TTLS:  # the earliest expiry is stored as 1
+        base, at = int.from_bytes(data[at : at + _TIME_BYTES], "little") - 1, at + _TIME_BYTES
+    count, at = length(data, at)
+    for _ in range(count):
+        expiry, at = length(data, at)
+        field, at = string(data, at)
+        at = skip_string(data, at)
+        if expiry:
+            yield field, base + expiry
+
+
+def _stream(data: Data, record: Record) -> Value:
+    """Return a stream without its idempotent producers, which follow the groups."""
+    at = layouts.skip_counted(data, record.value, [], each=2)
+    groups, at = length(data, layouts.skip_numbers(data, at, 8))
+    parts = [data[record.value : at]]
+    for _ in range(groups):
+        group, at = _group(data, at, layouts.STREAMS[record.kind])
+        parts.append(group)
+    producers, _end = length(data, layouts.skip_numbers(data, at, 2))
+    return Value(_SHARED_STREAM, b"".join(parts), had_producers=producers > 0)
+
+
+def _group(data: Data, start: int, version: int) -> tuple[bytes, int]:
+    """Return a consumer group in which every pending entry has an owner, and the offset after."""
+    consumers_at = layouts.skip_to_consumers(data, start, [], version)
+    count, at = length(data, consumers_at)
+    consumers: dict[bytes, tuple[bytes, bytes]] = {}
+    for _ in range(count):
+        name, times_at = string(data, at)
+        owned, at = _entry_ids(data, times_at + 2 * _TIME_BYTES)
+        consumers[name] = data[times_at : times_at + 2 * _TIME_BYTES], owned
+    if version >= layouts.WITH_NACKS:
+        released, at = _entry_ids(data, at)
+        if released:
+            times, owned = consumers.get(NOBODY, (bytes(2 * _TIME_BYTES), b""))
+            consumers[NOBODY] = times, owned + released
+    parts = [data[start:consumers_at], encode_length(len(consumers))]
+    for name, (times, owned) in consumers.items():
+        entries = encode_length(len(owned) // _ENTRY_ID_BYTES)
+        parts += [encode_length(len(name)), name, times, entries, owned]
+    return b"".join(parts), at
+
+
+def _entry_ids(data: Data, at: int) -> tuple[bytes, int]:
+    count, at = length(data, at)
+    end = at + _ENTRY_ID_BYTES * count
+    return data[at:end], end

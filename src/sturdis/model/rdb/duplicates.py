@@ -1,0 +1,83 @@
+"""Keys that occur twice in a damaged RDB, which no server loads.
+
+A disk that lost a write returns what it held before, for example a page of an older RDB whose
+records are readable. Or a part of the file was written twice, or a damaged byte turned one key into
+another.
+"""
+
+from array import array
+from collections import Counter
+from collections.abc import Sequence
+
+from sturdis.model.rdb import databases
+from sturdis.model.rdb.databases import Run, keys
+from sturdis.model.rdb.records import Data, Record
+
+_PARTITIONS = 64
+"""Keys are compared by hash, one partition at a time, to bound the memory."""
+
+_STALE = 0.5
+"""A run is stale if this share of its keys occurs elsewhere, too."""
+
+
+def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Run]]:
+    """Return runs without duplicate keys, and the parts that were dropped.
+
+    Stale runs are dropped whole: first those that may belong to another database, then the
+    shortest. Of single records with the same key, one is kept if they are identical; otherwise
+    none, since any of them may be the damaged one.
+    """
+    counts = _count_duplicates(data, runs)
+    if not counts:
+        return list(runs), []
+    current, stale = [], []
+    for run in sorted(runs, key=lambda run: (run.certain, run.end - run.start)):
+        hashes = [_hash(run, record) for record in keys(data, run)]
+        duplicates = [key for key in hashes if counts[key] > 1]
+        if len(duplicates) >= _STALE * run.keys:
+            counts.subtract(duplicates)
+            stale.append(run)
+        else:
+            current.append(run)
+    current.sort(key=lambda run: run.start)
+    unique, dropped = databases.without(data, current, _superfluous(data, current, counts))
+    return unique, stale + dropped
+
+
+def _superfluous(data: Data, runs: Sequence[Run], counts: Counter[int]) -> set[int]:
+    """Return the offsets of the records to drop so that every key is unique."""
+    places: dict[int, list[tuple[bytes, int]]] = {}
+    superfluous: set[int] = set()
+    certain: set[int] = set()
+    for run in sorted(runs, key=lambda run: not run.certain):
+        for record in keys(data, run):
+            key = _hash(run, record)
+            if key in certain and not run.certain:
+                superfluous.add(record.start)
+            elif counts[key] > 1:
+                content = data[record.start : record.end]
+                places.setdefault(key, []).append((content, record.start))
+                if run.certain:
+                    certain.add(key)
+    for records in places.values():
+        identical = len({content for content, _start in records}) == 1
+        superfluous.update(start for _content, start in records[identical:])
+    return superfluous
+
+
+def _hash(run: Run, record: Record) -> int:
+    return hash((run.database, record.key))
+
+
+def _count_duplicates(data: Data, runs: Sequence[Run]) -> Counter[int]:
+    """Return how often each key occurs that occurs more than once, by its hash."""
+    partitions = [array("q") for _ in range(_PARTITIONS)]
+    for run in runs:
+        for record in keys(data, run):
+            key = _hash(run, record)
+            partitions[key % _PARTITIONS].append(key)
+    duplicates: Counter[int] = Counter()
+    for hashes in partitions:
+        if len(set(hashes)) < len(hashes):
+            duplicates.update({key: count for key, count in Counter(hashes).items() if count > 1})
+    return duplicates

@@ -1,0 +1,77 @@
+"""Lengths and strings, which all records of an RDB are made of."""
+
+import mmap
+
+from sturdis.model.rdb import lzf
+
+Data = bytes | mmap.mmap
+"""An RDB in memory, or mapped."""
+
+BITS_6 = 0x40
+_BITS_14, _BITS_32, _BITS_64, _LZF = 0x80, 0x80, 0x81, 0xC3
+"""First bytes of a length: below 0x40 it has 6 bits, below 0x80 it has 14."""
+_INTEGERS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+"""First bytes of a string that is stored as an integer, with its size in bytes."""
+
+ENCODED = frozenset((*_INTEGERS, _LZF))
+"""First bytes of a string that is not stored as it is."""
+
+
+def length(data: Data, at: int) -> tuple[int, int]:
+    """Return the length at an offset, and the offset after it.
+
+    Raises:
+        ValueError: There is none, or a server would have written it shorter.
+    """
+    first = data[at]
+    if first < BITS_6:
+        return first, at + 1
+    if first < _BITS_14:
+        number, end, least = (first & 0x3F) << 8 | data[at + 1], at + 2, 1 << 6
+    elif first in {_BITS_32, _BITS_64}:
+        end, least = (at + 5, 1 << 14) if first == _BITS_32 else (at + 9, 1 << 32)
+        number = int.from_bytes(data[at + 1 : end], "big")
+    else:
+        raise ValueError("invalid length")
+    if number < least:
+        raise ValueError("invalid length")
+    return number, end
+
+
+def skip_string(data: Data, at: int) -> int:
+    """Return the offset after the string at an offset.
+
+    Raises:
+        ValueError: There is none.
+    """
+    first = data[at]
+    if first < BITS_6:
+        return at + 1 + first
+    if first in _INTEGERS:
+        return at + 1 + _INTEGERS[first]
+    if first == _LZF:
+        size, at = length(data, at + 1)
+        return length(data, at)[1] + size
+    size, at = length(data, at)
+    return at + size
+
+
+def string(data: Data, at: int) -> tuple[bytes, int]:
+    """Return the string at an offset, and the offset after it.
+
+    Raises:
+        ValueError: There is none, or it cannot be decompressed.
+    """
+    first = data[at]
+    if first < BITS_6:
+        end = at + 1 + first
+        return data[at + 1 : end], end
+    if first in _INTEGERS:
+        end = at + 1 + _INTEGERS[first]
+        return b"%d" % int.from_bytes(data[at + 1 : end], "little", signed=True), end
+    if first == _LZF:
+        size, at = length(data, at + 1)
+        plain, at = length(data, at)
+        return lzf.decompress(data[at : at + size], plain), at + size
+    size, at = length(data, at)
+    return data[at : at + size], at + size

@@ -1,0 +1,271 @@
+"""How each type of value is laid out in an RDB, and which formats have it.
+
+Redis and Valkey share the types up to 21. After that each numbers its own, so the header of the
+file decides what 22 and the opcode 243 mean: docs/decisions/repair.md#formats.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from sturdis.model.rdb.encoding import BITS_6, Data, length, skip_string
+from sturdis.model.servers import Format
+
+STRING, SET, HASH, SORTED_SET = 0, 2, 4, 5
+ZIPMAP = 9
+VALKEY_HASH_WITH_TTLS, REDIS_HASH_WITH_TTLS = 22, 24
+ARRAY, GCRA = 28, 33
+STREAMS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
+"""Types of streams, with the version of their layout."""
+HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
+"""The RDB types of hashes whose fields may expire."""
+PACKED_TEMPLATE_HASH, PACKED_TEMPLATE_REFERENCE, TEMPLATE_HASH, TEMPLATE_REFERENCE = 29, 30, 31, 32
+"""Hashes of Redis 8.10 that share their field names; a reference names its template by an id."""
+
+HASH_TEMPLATE, KEY_METADATA, SLOT_IMPORT = 242, 243, 243
+"""Opcodes: the first two are Redis', the third is Valkey's."""
+
+NEWEST = {"REDIS": 15, "VALKEY": 80}
+"""Newest formats whose types are all known here: those of Redis 8.10 and Valkey 9.1."""
+
+_FIRST_WITH_CHECKSUM = 5
+
+REDIS_SINCE = {
+    245: 10, 16: 10, 17: 10, 18: 10, 19: 10, 20: 11, 21: 11, 22: 12, 23: 12, 24: 12, 25: 12,
+    26: 13, KEY_METADATA: 13, 27: 14, ARRAY: 14,
+    29: 15, 30: 15, 31: 15, 32: 15, GCRA: 15, HASH_TEMPLATE: 15,
+}  # fmt: skip
+"""Types and opcodes that are newer than Redis 5, with the format that introduced them."""
+
+Skip = Callable[[Data, int, list[int]], int]
+"""Returns the offset after the value at an offset, and appends the offsets of its strings."""
+
+
+def is_newer(format_: Format | None) -> bool:
+    """Return whether a format is newer than all that are known here."""
+    return format_ is not None and format_.version > NEWEST[format_.magic]
+
+
+def with_checksums() -> list[Format]:
+    """Return the known formats that have a checksum."""
+    redis = range(_FIRST_WITH_CHECKSUM, NEWEST["REDIS"] + 1)
+    return [*(Format("REDIS", version) for version in redis), Format("VALKEY", NEWEST["VALKEY"])]
+
+
+def has_checksum(format_: Format | None) -> bool:
+    """Return whether eight bytes follow the EOF opcode; before Redis 2.6 none did."""
+    return format_ is None or format_.version >= _FIRST_WITH_CHECKSUM
+
+
+def redis_has(format_: Format | None, kind: int) -> bool:
+    """Return whether a format has a Redis type or opcode. A lost header (None) allows all."""
+    return format_ is None or (format_.magic == "REDIS" and format_.version >= REDIS_SINCE[kind])
+
+
+def value_types(format_: Format | None) -> dict[int, Skip]:
+    """Map each value type of a format to the function that skips such a value.
+
+    Template hashes are left to `templates`. Types of later formats are left out, so that damage is
+    less likely to be mistaken for a record.
+    """
+    types = _SHARED | {kind: skip for kind, skip in _REDIS.items() if redis_has(format_, kind)}
+    if format_ is None or is_newer(format_):
+        types.pop(GCRA, None)  # it is numbered after all other types, so its number changes
+    return types | _VALKEY if format_ is None or format_.magic == "VALKEY" else types
+
+
+def _skip_one(data: Data, at: int, strings: list[int], *, before: int = 0) -> int:
+    """Skip one string that follows `before` other bytes."""
+    strings.append(at + before)
+    return skip_string(data, at + before)
+
+
+def skip_counted(
+    data: Data, at: int, strings: list[int], *, each: int, after: int = 0, numbered: bool = False
+) -> int:
+    """Skip a count and as many elements.
+
+    Args:
+        data: The file.
+        at: The offset of the count.
+        strings: Takes the offset of each string.
+        each: Strings in an element.
+        after: Other bytes after them.
+        numbered: Whether a number precedes them.
+    """
+    count, at = count_at(data, at)
+    for _ in range(count):
+        if numbered:
+            at = length(data, at)[1]
+        for _ in range(each):
+            strings.append(at)
+            first = data[at]  # most strings are short, and this loop takes most of the time
+            at = at + 1 + first if first < BITS_6 else skip_string(data, at)
+        at += after
+    return at
+
+
+def count_at(data: Data, at: int) -> tuple[int, int]:
+    """Return the number of elements at an offset, and the offset after it."""
+    count, at = length(data, at)
+    if count > len(data) - at:
+        raise ValueError("more elements than bytes")
+    return count, at
+
+
+def _skip_text_scores(data: Data, at: int, strings: list[int]) -> int:
+    count, at = count_at(data, at)
+    for _ in range(count):
+        strings.append(at)
+        at = skip_string(data, at)
+        at += 1 + (data[at] if data[at] < _NOT_FINITE else 0)
+    return at
+
+
+_NOT_FINITE = 253
+"""Score lengths from this value on mean NaN or infinity, and no bytes follow."""
+
+
+def skip_module(data: Data, at: int, _strings: list[int]) -> int:
+    """Skip the id of a module and its data."""
+    return skip_module_fields(data, length(data, at)[1], [])
+
+
+def skip_key_metadata(data: Data, at: int) -> int:
+    """Skip what modules attached to a key: for each class its id and its data."""
+    classes, at = count_at(data, at)
+    for _ in range(classes):
+        at = skip_module_fields(data, at + _CLASS_ID_BYTES, [])
+    return at
+
+
+_CLASS_ID_BYTES = 4
+
+
+def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
+    """Skip the data of a module, which states the type of each of its fields."""
+    while True:
+        field, at = length(data, at)
+        if field == 0:
+            return at
+        if field not in _MODULE_FIELDS:
+            raise ValueError("invalid data of a module")
+        if _MODULE_FIELDS[field] is skip_string:
+            strings.append(at)
+        at = _MODULE_FIELDS[field](data, at)
+
+
+_MODULE_FIELDS: Mapping[int, Callable[[Data, int], int]] = {
+    1: lambda data, at: length(data, at)[1],
+    2: lambda data, at: length(data, at)[1],
+    3: lambda _data, at: at + 4,
+    4: lambda _data, at: at + 8,
+    5: skip_string,
+}
+"""Signed and unsigned integers, floats, doubles, strings."""
+
+
+def _skip_stream(data: Data, at: int, strings: list[int], *, version: int) -> int:
+    """Skip a stream: its nodes and counters, its groups, and its idempotent producers."""
+    at = skip_counted(data, at, strings, each=2)
+    at = skip_numbers(data, at, 3 if version == 1 else 8)
+    groups, at = count_at(data, at)
+    for _ in range(groups):
+        at = _skip_group(data, at, strings, version)
+    return _skip_producers(data, at) if version >= _WITH_PRODUCERS else at
+
+
+_WITH_ACTIVE_TIME, _WITH_PRODUCERS, WITH_NACKS = 3, 4, 5
+_ENTRY_ID_BYTES, _TIME_BYTES = 16, 8
+
+
+def _skip_group(data: Data, at: int, strings: list[int], version: int) -> int:
+    """Skip a consumer group: pending entries, consumers, and the entries that XNACK released."""
+    consumers, at = count_at(data, skip_to_consumers(data, at, strings, version))
+    for _ in range(consumers):
+        at = _skip_one(data, at, strings) + _TIME_BYTES * (1 + (version >= _WITH_ACTIVE_TIME))
+        at = _skip_entry_ids(data, at)
+    return _skip_entry_ids(data, at) if version >= WITH_NACKS else at
+
+
+def skip_to_consumers(data: Data, at: int, strings: list[int], version: int) -> int:
+    """Skip the name, the position and the pending entries of a consumer group."""
+    at = skip_numbers(data, _skip_one(data, at, strings), 2 if version == 1 else 3)
+    pending, at = count_at(data, at)
+    for _ in range(pending):
+        at = length(data, at + _ENTRY_ID_BYTES + _TIME_BYTES)[1]  # its number of deliveries
+    return at
+
+
+def _skip_entry_ids(data: Data, at: int) -> int:
+    count, at = count_at(data, at)
+    return at + _ENTRY_ID_BYTES * count
+
+
+def _skip_producers(data: Data, at: int) -> int:
+    """Skip the state of XADD IDMP: two limits, each producer's message ids, and two counters.
+
+    The ids are not among the strings of the value: those of IDMPAUTO are binary digests.
+    """
+    producers, at = count_at(data, skip_numbers(data, at, 2))
+    for _ in range(producers):
+        messages, at = count_at(data, skip_string(data, at))
+        for _ in range(messages):
+            at = skip_numbers(data, skip_string(data, at), 2)
+    return skip_numbers(data, at, 2)
+
+
+def skip_numbers(data: Data, at: int, count: int) -> int:
+    """Return the offset after `count` lengths."""
+    for _ in range(count):
+        at = length(data, at)[1]
+    return at
+
+
+def _skip_array(data: Data, at: int, strings: list[int]) -> int:
+    """Skip an array: its cursor if it has one, then the index, tag and value of each element."""
+    count, at = count_at(data, at)
+    has_cursor, at = length(data, at)
+    if not count or has_cursor > 1:
+        raise ValueError("invalid array")
+    at = skip_numbers(data, at, has_cursor)
+    for _ in range(count):
+        tag, at = length(data, length(data, at)[1])
+        if tag in _ARRAY_STRINGS:
+            at = _skip_one(data, at, strings)
+        elif tag in _ARRAY_NUMBERS:
+            at += 8
+        else:
+            raise ValueError("invalid element of an array")
+    return at
+
+
+_ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)
+"""Tags of long and short strings, and of integers and doubles."""
+
+_SHARED: dict[int, Skip] = {
+    STRING: _skip_one,
+    1: partial(skip_counted, each=1),
+    SET: partial(skip_counted, each=1),
+    3: _skip_text_scores,
+    HASH: partial(skip_counted, each=2),
+    SORTED_SET: partial(skip_counted, each=1, after=8),
+    7: skip_module,
+    **dict.fromkeys((ZIPMAP, 10, 11, 12, 13, 16, 17, 20), _skip_one),
+    14: partial(skip_counted, each=1),
+    18: partial(skip_counted, each=1, numbered=True),
+    **{kind: partial(_skip_stream, version=STREAMS[kind]) for kind in (15, 19, 21)},
+}
+
+_REDIS: dict[int, Skip] = {
+    22: partial(skip_counted, each=2, numbered=True),  # 22 and 23: release candidates of 7.4
+    23: _skip_one,
+    REDIS_HASH_WITH_TTLS: lambda data, at, strings: skip_counted(
+        data, at + _TIME_BYTES, strings, each=2, numbered=True
+    ),
+    25: partial(_skip_one, before=_TIME_BYTES),
+    **{kind: partial(_skip_stream, version=STREAMS[kind]) for kind in (26, 27)},
+    ARRAY: _skip_array,
+    GCRA: lambda data, at, _strings: length(data, at)[1],
+}
+
+_VALKEY: dict[int, Skip] = {VALKEY_HASH_WITH_TTLS: partial(skip_counted, each=2, after=8)}

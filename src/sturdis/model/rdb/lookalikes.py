@@ -1,0 +1,86 @@
+"""Finds the records of a damaged RDB that may be fields of a hash instead of keys.
+
+Redis 7.4 and later store each field of a hash with field expiry as a TTL, a name and a value. The
+TTL of a field that does not expire is a zero byte, which is also the type of a string. So where the
+start of such a hash is damaged, the rest of it reads as a series of valid string keys.
+"""
+
+from array import array
+
+from sturdis.model import servers
+from sturdis.model.rdb import damage, layouts, records, values
+from sturdis.model.rdb.databases import Database
+from sturdis.model.rdb.records import Data, Record
+
+_OBSOLETE_TYPES = (1, 3)
+"""A list and a sorted set as servers before Redis 4 wrote them. Here these bytes are TTLs."""
+
+
+def can_occur(format_: servers.Format | None) -> bool:
+    """Return whether a format has such hashes. A file without a header may have any format."""
+    return layouts.redis_has(format_, layouts.REDIS_HASH_WITH_TTLS)
+
+
+class Lookalikes:
+    """Collects the records of one database that may be fields."""
+
+    def __init__(self, data: Data) -> None:
+        self._data = data
+        self._beside_gaps: list[array[int]] = []
+        """The offsets of each series of records between a gap and a certain key."""
+        self._after_hashes: list[array[int]] = []
+        """The same after each hash with field expiry, whose number of fields may be damaged."""
+        self._open_series: array[int] | None = None
+
+    def add_gap(self) -> None:
+        """Record a gap, which may end inside a hash."""
+        # A hash that ends too early leaves fields behind. The first unreadable one starts a gap.
+        if self._after_hashes and self._open_series is self._after_hashes[-1]:
+            self._beside_gaps.append(self._after_hashes.pop())
+        self._open_series = array("q")
+        self._beside_gaps.append(self._open_series)
+
+    def add(self, record: Record) -> None:
+        """Add the record of a key."""
+        if self._open_series is not None and may_be_field(self._data, record):
+            self._open_series.append(record.start)
+        elif record.kind == layouts.REDIS_HASH_WITH_TTLS:
+            self._open_series = array("q")
+            self._after_hashes.append(self._open_series)
+        else:
+            self._open_series = None
+
+    def offsets(self, database: Database, *, is_complete: bool) -> set[int]:
+        """Return where the records start that must be left out.
+
+        Args:
+            database: The same records, with the key count that the file announced for them.
+            is_complete: Whether the end of the database was read.
+        """
+        # Each false key makes the database one larger than announced, unless a gap hides a real
+        # key instead. Fields come first in a series, so this limits how much of it is in doubt.
+        surplus = database.keys - database.announced
+        most_fields: int | None = surplus + database.most_hidden_keys
+        if not (is_complete and database.announced) or surplus < -database.most_hidden_keys:
+            most_fields = None
+        doubtful = {start for series in self._beside_gaps for start in series[:most_fields]}
+
+        # If there are still too many keys, a hash may have ended too early without causing a gap.
+        if database.announced and surplus > len(doubtful):
+            for series in self._after_hashes:
+                doubtful.update(series[:most_fields])
+        return doubtful
+
+
+def may_be_field(data: Data, record: Record) -> bool:
+    """Return whether fields of a hash could have been misread as this record."""
+    if data[record.start] != record.kind:  # an expiry or an idle time is not a valid TTL
+        return False
+    if record.kind == records.STRING or record.kind in _OBSOLETE_TYPES:
+        return True
+    if record.kind in values.PACKED or record.kind in layouts.STREAMS:
+        return False  # their inner structure was checked, and does not arise by chance
+    # Fields that are read as another type end up in its elements, with their binary lengths.
+    return any(
+        damage.first_binary(element) is not None for element in values.elements(data, record)
+    )

@@ -1,0 +1,166 @@
+"""Decides the database of keys whose SELECTDB opcode may have been lost.
+
+A key goes into a database only on evidence that it was there: the database is known to have keys
+with the same prefix, it has room for more keys, and it has none of these already. Two databases
+may have queues of the same name, whose jobs must never be mixed.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from sturdis.model.rdb import databases
+from sturdis.model.rdb.databases import Run
+from sturdis.model.rdb.records import Data
+
+
+@dataclass(frozen=True)
+class Stretch:
+    """Keys without a gap between them. They share a database, but the file does not say which."""
+
+    runs: tuple[Run, ...]
+    lowest: int
+    """The lowest database that the order of the file allows."""
+    below: int | None
+    """The database that follows it in the file, if that is known."""
+
+    @property
+    def keys(self) -> int:
+        """The number of its keys."""
+        return sum(run.keys for run in self.runs)
+
+    def may_be_in(self, database: int) -> bool:
+        """Return whether the order of the file allows a database."""
+        return self.lowest <= database and (self.below is None or database < self.below)
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """What is known about the databases from outside the RDB."""
+
+    written: Mapping[int, Iterable[bytes]]
+    """Keys that each database is known to have had, such as those that later commands wrote."""
+    stated: int | None = None
+    """The database that the user specified for the first keys without other evidence."""
+
+
+NO_EVIDENCE = Evidence({})
+
+
+def key_prefix(key: bytes) -> bytes:
+    """Return a key's prefix of up to two segments: for BullMQ, the queue."""
+    head = key.split(b":")[:-1][:2]
+    return b":".join(head) if head else key
+
+
+def place(
+    data: Data,
+    certain: Sequence[Run],
+    stretches: Sequence[Stretch],
+    announced: Mapping[int, int],
+    evidence: Evidence,
+) -> tuple[list[Run], list[Stretch]]:
+    """Return the runs whose database the evidence shows, and the stretches where it does not.
+
+    Args:
+        data: The file.
+        certain: The runs whose database is known.
+        stretches: The others.
+        announced: The key counts from RESIZEDB, by database.
+        evidence: What else is known.
+    """
+    if not stretches:
+        return [], []
+    known_keys = _KnownKeys(data, announced, evidence.written)
+    known_keys.add(
+        run for run in certain if any(part.may_be_in(run.database) for part in stretches)
+    )
+    placed, unplaced = _place_by_names(stretches, known_keys)
+    if evidence.stated is None:
+        return placed, unplaced
+
+    # The user's number settles one stretch. Later ones may be of another database.
+    for stretch in unplaced:
+        is_possible = stretch.may_be_in(evidence.stated)
+        runs = (
+            known_keys.additions(stretch, evidence.stated, may_repeat=True) if is_possible else None
+        )
+        if runs is not None:
+            known_keys.add(runs)
+            others = [other for other in unplaced if other is not stretch]
+            similar, unplaced = _place_by_names(others, known_keys)
+            return [*placed, *runs, *similar], unplaced
+    return placed, unplaced
+
+
+def _place_by_names(
+    stretches: Sequence[Stretch], known_keys: "_KnownKeys"
+) -> tuple[list[Run], list[Stretch]]:
+    """Place each stretch for which exactly one database fits. Return the others in file order."""
+    placed: list[Run] = []
+    unplaced: list[Stretch] = []
+    # The longest goes first: a short one may be a stale page that repeats some of its keys.
+    for stretch in sorted(stretches, key=lambda stretch: -stretch.keys):
+        candidates = filter(stretch.may_be_in, known_keys.databases_with_similar_keys(stretch))
+        fitting = [
+            runs for db in candidates if (runs := known_keys.additions(stretch, db)) is not None
+        ]
+        if len(fitting) == 1:
+            known_keys.add(fitting[0])
+            placed += fitting[0]
+        else:
+            unplaced.append(stretch)
+    return placed, sorted(unplaced, key=lambda stretch: stretch.runs[0].start)
+
+
+class _KnownKeys:
+    """The keys whose database is known."""
+
+    def __init__(
+        self, data: Data, announced: Mapping[int, int], written: Mapping[int, Iterable[bytes]]
+    ) -> None:
+        self._data = data
+        self._announced = announced
+        self._prefixes: dict[int, set[bytes]] = defaultdict(set)
+        self._contents: dict[int, dict[int, int]] = defaultdict(dict)
+        """By database, the hash of each key's record by the hash of its name. That saves memory."""
+        for database, keys in written.items():
+            self._prefixes[database].update(map(key_prefix, keys))
+
+    def add(self, runs: Iterable[Run]) -> None:
+        for run in runs:
+            for key, start, end in self._keys([run]):
+                self._prefixes[run.database].add(key_prefix(key))
+                self._contents[run.database][hash(key)] = hash(self._data[start:end])
+
+    def databases_with_similar_keys(self, stretch: Stretch) -> list[int]:
+        prefixes = {key_prefix(key) for key, _start, _end in self._keys(stretch.runs)}
+        return [database for database, known in self._prefixes.items() if known & prefixes]
+
+    def additions(
+        self, stretch: Stretch, database: int, *, may_repeat: bool = False
+    ) -> list[Run] | None:
+        """Return the runs that a stretch adds to a database; None if it cannot belong there.
+
+        A key that the database already has with the same value may have been written twice. Or it
+        is of a similar database, so it counts against this one unless `may_repeat` is set.
+        """
+        contents = self._contents[database]
+        repeated: set[int] = set()
+        for key, start, end in self._keys(stretch.runs):
+            if hash(key) not in contents:
+                continue
+            if not may_repeat or contents[hash(key)] != hash(self._data[start:end]):
+                return None
+            repeated.add(start)
+        total = len(contents) + stretch.keys - len(repeated)
+        if 0 < self._announced.get(database, 0) < total:
+            return None
+        runs, _repeats = databases.without(self._data, stretch.runs, repeated)
+        return [replace(run, database=database) for run in runs]
+
+    def _keys(self, runs: Iterable[Run]) -> Iterator[tuple[bytes, int, int]]:
+        """Yield each key with the start and end of its record."""
+        for run in runs:
+            for record in databases.keys(self._data, run):
+                yield record.key or b"", record.start, record.end

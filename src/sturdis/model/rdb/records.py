@@ -1,0 +1,207 @@
+"""The records of an RDB: where each begins and ends, its type and its key.
+
+A record is a type, a key and a value, with an expiry, an idle time, a frequency or metadata before
+the type. Opcodes stand between them: SELECTDB names the database of the keys that follow, RESIZEDB
+says how many there are, AUX holds facts about the file. Values are skipped; `values` reads them.
+"""
+
+from functools import cached_property
+from typing import NamedTuple
+
+from sturdis.model import servers
+from sturdis.model.rdb import layouts, templates
+from sturdis.model.rdb.encoding import Data, length, skip_string, string
+from sturdis.model.rdb.layouts import (
+    HASH,
+    REDIS_HASH_WITH_TTLS,
+    SET,
+    SORTED_SET,
+    STRING,
+    VALKEY_HASH_WITH_TTLS,
+)
+from sturdis.model.rdb.templates import Fields
+
+__all__ = [
+    "HASH", "REDIS_HASH_WITH_TTLS", "SET", "SORTED_SET", "STRING", "VALKEY_HASH_WITH_TTLS", "Data",
+    "Reader", "Record", "RecordError", "UnknownTypeError", "length", "read", "skip_string",
+    "string",
+]  # fmt: skip
+
+HEADER_BYTES = 9
+CHECKSUM_BYTES = 8
+
+SLOT_INFO, FUNCTION, MODULE_AUX, AUX, RESIZEDB, SELECTDB, EOF = 244, 245, 247, 250, 251, 254, 255
+IDLE, FREQUENCY, EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
+
+_PREFIXES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
+"""Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
+
+_STRINGS = {FUNCTION: 1, AUX: 2}
+_NUMBERS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
+"""Opcodes with the number of their arguments."""
+
+_ZEROS = bytes(3)
+"""An empty value under an empty key: what a zeroed page reads as."""
+
+
+class RecordError(ValueError):
+    """The bytes at an offset are not a record that can be read."""
+
+    def __init__(
+        self, start: int, why: str, key: bytes | None = None, end: int | None = None
+    ) -> None:
+        super().__init__(f"byte {start}: {why}")
+        self.start = start
+        self.why = why
+        self.key = key
+        """The record's key; None if the damage is in or before it."""
+        self.end = end
+        """The offset of the next record if only the value is damaged; None if unknown."""
+
+
+class UnknownTypeError(RecordError):
+    """The record may be intact, but its type is not one that is known here."""
+
+    def __init__(
+        self,
+        start: int,
+        why: str,
+        key: bytes | None = None,
+        end: int | None = None,
+        *,
+        type_at: int | None = None,
+    ) -> None:
+        super().__init__(start, why, key, end)
+        self.type_at = start if type_at is None else type_at
+        """The offset of its type or opcode, after any expiry."""
+
+
+class Record(NamedTuple):
+    """One record or opcode. Offsets are in bytes from the beginning of the file."""
+
+    kind: int
+    """The type of the value, or the opcode."""
+    start: int
+    end: int
+    key: bytes | None = None
+    """None for opcodes."""
+    expires: bool = False
+    value: int = 0
+    """Where the value begins."""
+    strings: list[int] = []  # noqa: RUF012  a default that nothing appends to
+    """Where each string in the value begins."""
+    numbers: tuple[int, ...] = ()
+    """The arguments of an opcode."""
+    suspect: bool = False
+    """Whether its text may be damaged. Set by `scan`, never by `read`."""
+    fields: Fields = ()
+    """The field names of a hash template, or of a hash that uses one."""
+
+
+class Reader:
+    """Reads the records of one RDB at any offset, by the types of its format."""
+
+    def __init__(self, data: Data) -> None:
+        self.data = data
+        self.format = format_ = servers.format_of(data[:HEADER_BYTES])
+        self._values = layouts.value_types(format_)
+        self._has_templates = layouts.redis_has(format_, layouts.HASH_TEMPLATE)
+        self._has_slot_imports = format_ is not None and format_.magic == "VALKEY"
+        self._prefixes = set(_PREFIXES)
+        if layouts.redis_has(format_, layouts.KEY_METADATA):
+            self._prefixes.add(layouts.KEY_METADATA)
+
+    def read(self, start: int) -> Record:
+        """Return the record that begins at `start`.
+
+        Raises:
+            RecordError: There is none.
+            UnknownTypeError: Its length is not known.
+        """
+        data, key = self.data, None
+        try:
+            kind, at, expires = self._skip_prefixes(start)
+            strings: list[int] = []
+            if (skip := self._values.get(kind)) is not None:
+                key, value = string(data, at)
+                end = skip(data, value, strings)
+                record = Record(kind, start, end, key, expires, value, strings)
+            elif self._has_templates and kind in templates.TYPES:
+                key, value = string(data, at)
+                fields, end = templates.skip_hash(data, kind, value, strings, self._templates)
+                record = Record(kind, start, end, key, expires, value, strings, fields=fields)
+            else:
+                record = self._opcode(start, kind, at)
+        except IndexError:
+            raise RecordError(start, "the file ends inside a record", key) from None
+        except RecordError:
+            raise
+        except ValueError as error:
+            raise RecordError(start, str(error), key) from None
+        if record.end > len(data):
+            raise RecordError(start, "the file ends inside a record", key)
+        if kind == STRING and data[start : record.end] == _ZEROS:
+            raise RecordError(start, "zero bytes")
+        return record
+
+    def _skip_prefixes(self, at: int) -> tuple[int, int, bool]:
+        """Return the type or opcode, the offset after it, and whether the key expires."""
+        data, expires = self.data, False
+        while (kind := data[at]) in self._prefixes:
+            expires = expires or kind in {EXPIRY_MS, _EXPIRY_SECONDS}
+            if kind == layouts.KEY_METADATA:
+                at = layouts.skip_key_metadata(data, at + 1)
+            else:
+                at = at + 1 + _PREFIXES[kind] if _PREFIXES[kind] else length(data, at + 1)[1]
+        return kind, at + 1, expires
+
+    def _opcode(self, start: int, kind: int, at: int) -> Record:
+        record = self._known_opcode(start, kind, at)
+        if record is None:
+            raise UnknownTypeError(start, f"unknown type {kind}", type_at=at - 1)
+        if at - 1 > start:
+            raise ValueError("an expiry without a key")
+        return record
+
+    def _known_opcode(self, start: int, kind: int, at: int) -> Record | None:
+        data = self.data
+        if kind == EOF:
+            return Record(kind, start, at + CHECKSUM_BYTES * layouts.has_checksum(self.format))
+        if kind == MODULE_AUX:
+            return Record(kind, start, layouts.skip_module(data, at, []))
+        if kind == layouts.HASH_TEMPLATE and self._has_templates:
+            number, at = length(data, at)
+            fields, at = templates.read_fields(data, at)
+            return Record(kind, start, at, numbers=(number,), fields=fields)
+        if kind == layouts.SLOT_IMPORT and self._has_slot_imports:
+            ranges, at = layouts.count_at(data, skip_string(data, at))  # after the job's name
+            return Record(kind, start, layouts.skip_numbers(data, at, 2 * ranges))
+        if kind not in _STRINGS and kind not in _NUMBERS:
+            return None
+        for _ in range(_STRINGS.get(kind, 0)):
+            at = skip_string(data, at)
+        numbers = []
+        for _ in range(_NUMBERS.get(kind, 0)):
+            number, at = length(data, at)
+            numbers.append(number)
+        return Record(kind, start, at, numbers=tuple(numbers))
+
+    @cached_property
+    def _templates(self) -> dict[int, Fields]:
+        """The hash templates by id, as far as they are readable; they precede the first key."""
+        by_id: dict[int, Fields] = {}
+        at = HEADER_BYTES
+        try:
+            while (kind := self.data[at]) != EOF:
+                record = self._opcode(at, kind, at + 1)
+                if kind == layouts.HASH_TEMPLATE:
+                    by_id[record.numbers[0]] = record.fields
+                at = record.end
+        except (IndexError, ValueError):  # the first key, or damage
+            pass
+        return by_id
+
+
+def read(data: Data, start: int) -> Record:
+    """Return one record, as `Reader.read` does; for many, a `Reader` is faster."""
+    return Reader(data).read(start)

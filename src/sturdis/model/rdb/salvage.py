@@ -1,0 +1,281 @@
+"""Finds the intact records of a damaged RDB, by database, and the parts that are lost."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
+
+from sturdis.model import servers
+from sturdis.model.rdb import checksum, databases, layouts, lookalikes, newer, placement, records
+from sturdis.model.rdb.databases import Database, Run, keys
+from sturdis.model.rdb.duplicates import drop_duplicates
+from sturdis.model.rdb.lookalikes import Lookalikes
+from sturdis.model.rdb.placement import Evidence, Stretch
+from sturdis.model.rdb.records import Data, Record, RecordError, UnknownTypeError
+from sturdis.model.rdb.scan import FIELDS_LIKE_KEYS, Gap, scan
+
+Span = tuple[int, int]
+"""Where bytes of a file begin and end."""
+
+
+@dataclass(frozen=True)
+class Loss:
+    """A part of the file that cannot be kept."""
+
+    start: int
+    end: int
+    database: int
+    """The database in which it begins."""
+    keys: tuple[bytes, ...]
+    """Keys in it whose names are readable; there may be more."""
+    why: str
+
+
+@dataclass(frozen=True)
+class Salvage:
+    """What a damaged RDB still holds."""
+
+    format: servers.Format
+    """The file's format, or the oldest that fits if its header is lost or has no checksum."""
+    runs: tuple[Run, ...]
+    """The keys that are kept."""
+    losses: tuple[Loss, ...]
+    announced: Counter[int]
+    """The key counts from RESIZEDB, by database. Damaged counts are left out."""
+    head: tuple[Span, ...]
+    """Records before the first database: facts about the file, functions, hash templates."""
+    tail: tuple[Span, ...]
+    """Module data after the last database."""
+    end: int
+    """The offset after the RDB, where commands may follow."""
+    newer: str = ""
+    """Describes what a newer server wrote, if anything. The losses may then be healthy data."""
+    doubtful: tuple[Stretch, ...] = ()
+    """The keys whose SELECTDB may be lost. Those that evidence has placed are also in `runs`."""
+    unplaced: tuple[Stretch, ...] = ()
+    """The doubtful keys that are left out, because nothing shows their database."""
+    possible_fields: int = 0
+    """The number of records that are left out because they may be fields of a damaged hash."""
+    lost_first_keys: Mapping[int, Sequence[bytes]] = field(default_factory=dict)
+    """For each database whose first records are lost, the names that were readable."""
+
+    @property
+    def kept(self) -> Counter[int]:
+        """Return the number of keys that are kept, by database."""
+        counts: Counter[int] = Counter()
+        for run in self.runs:
+            counts[run.database] += run.keys
+        return counts
+
+
+def salvage(data: Data) -> Salvage:
+    """Return what can be kept of a damaged RDB. One GB takes two minutes of CPU time."""
+    parts = _Parts(data)
+    for item in scan(data):
+        parts.add(item)
+
+    fields = parts.possible_fields()
+    sorter = _Sorter(data, fields, parts.rare_suspects())
+    certain = sorter.sound(parts.certain_runs())
+    doubtful = [replace(part, runs=sorter.sound(part.runs)) for part in parts.doubtful_stretches()]
+
+    file_format = servers.format_of(data[: records.HEADER_BYTES])
+    found = Salvage(
+        format=file_format
+        if file_format and layouts.has_checksum(file_format)
+        else _oldest_format(parts.kinds),
+        runs=certain,
+        losses=tuple(sorted((*parts.losses, *sorter.losses), key=lambda loss: loss.start)),
+        announced=parts.announced(),
+        head=tuple(parts.head),
+        tail=tuple(parts.tail),
+        end=parts.end,
+        newer=newer.by_format(file_format)
+        or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
+        doubtful=tuple(stretch for stretch in doubtful if stretch.runs),
+        possible_fields=len(fields),
+        lost_first_keys=parts.lost_first_keys,
+    )
+    return placed(data, found, placement.NO_EVIDENCE)
+
+
+def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
+    """Return a salvage in which the doubtful keys are kept or left out according to `evidence`."""
+    certain = [run for run in found.runs if run.certain]
+    # The name of a lost key still shows which prefixes its database has.
+    written = dict(evidence.written)
+    for database, names in found.lost_first_keys.items():
+        written[database] = chain(written.get(database, ()), names)
+    evidence = replace(evidence, written=written)
+
+    inferred, unplaced = placement.place(data, certain, found.doubtful, found.announced, evidence)
+    runs = sorted((*certain, *inferred), key=lambda run: run.start)
+    return replace(found, runs=tuple(runs), unplaced=tuple(unplaced))
+
+
+class _Sorter:
+    """Takes the records that cannot be trusted out of runs, and notes them as losses."""
+
+    def __init__(self, data: Data, possible_fields: set[int], suspects: set[int]) -> None:
+        self._data = data
+        self._possible_fields = possible_fields
+        self._suspects = suspects
+        self.losses: list[Loss] = []
+
+    def sound(self, runs: Sequence[Run]) -> tuple[Run, ...]:
+        data = self._data
+        runs, fields = databases.without(data, runs, self._possible_fields)
+        runs, duplicates = drop_duplicates(data, runs)
+        runs, suspects = databases.without(data, runs, self._suspects)
+        for run in fields:  # without a name, since it may not be a key
+            self.losses.append(Loss(run.start, run.end, run.database, (), "it may be a hash field"))
+        self.losses += (_loss(data, run, "its keys occur twice in the file") for run in duplicates)
+        self.losses += (_loss(data, run, "its text contains binary data") for run in suspects)
+        return tuple(runs)
+
+
+_NAMED = 100
+"""Most keys that are named for one dropped run."""
+
+
+def _loss(data: Data, run: Run, why: str) -> Loss:
+    names = tuple(record.key for record in islice(keys(data, run), _NAMED) if record.key)
+    return Loss(run.start, run.end, run.database, names, why)
+
+
+_MOST_SUSPECTS = 10_000
+"""Beyond this many suspect records, binary data is taken as normal for the application."""
+
+
+_RARE = 3
+"""Up to this many suspect records count as damage, however few keys there are."""
+
+
+_OUTSIDE_DATABASES = frozenset(
+    (records.AUX, records.FUNCTION, records.MODULE_AUX, layouts.HASH_TEMPLATE, layouts.SLOT_IMPORT)
+)
+
+
+class _Parts:
+    """Sorts the records and gaps of an RDB."""
+
+    def __init__(self, data: Data) -> None:
+        self._data = data
+        self.head: list[Span] = []
+        self.tail: list[Span] = []
+        self.losses: list[Loss] = []
+        self.lost_first_keys: dict[int, Sequence[bytes]] = {}
+        self.kinds: set[int] = set()
+        self.unknown: list[UnknownTypeError] = []
+        self._suspects: list[int] = []
+        self.end = records.HEADER_BYTES
+        self._databases = [Database(0, self.end, certain=False)]
+        """The first one holds the records before any SELECTDB."""
+        self._lookalikes = [Lookalikes(data)]
+        """One for each of the databases."""
+
+    def add(self, item: Record | Gap) -> None:
+        self.end = item.end
+        database = self._databases[-1]
+        if isinstance(item, Gap):
+            self.losses.append(Loss(item.start, item.end, database.number, item.keys, item.why))
+            if database.announced and not database.keys:
+                self.lost_first_keys.setdefault(database.number, item.keys)
+            database.add_gap(item.end - item.start)
+            self._lookalikes[-1].add_gap()
+            self.unknown += item.unknown
+            return
+        self.kinds.add(item.kind)
+        if item.suspect and len(self._suspects) <= _MOST_SUSPECTS:
+            self._suspects.append(item.start)
+        if item.kind == records.SELECTDB:
+            self._select(item)
+        elif item.kind in _OUTSIDE_DATABASES:
+            is_head = len(self._databases) == 1 and not database.keys
+            (self.head if is_head else self.tail).append((item.start, item.end))
+        elif item.kind != records.EOF:
+            database.add(item)
+            if item.key is not None:
+                self._lookalikes[-1].add(item)
+
+    def _select(self, opcode: Record) -> None:
+        previous = self._databases[-1]
+        database = Database(opcode.numbers[0], opcode.end, certain=True)
+        if len(self._databases) > 1 and database.number <= previous.number:
+            # One of the two opcodes is misplaced, so neither says where the keys after a gap are.
+            previous.is_out_of_order = True
+            database.is_out_of_order = True
+        self._databases.append(database)
+        self._lookalikes.append(Lookalikes(self._data))
+
+    def certain_runs(self) -> list[Run]:
+        return [
+            run
+            for database, following in self._with_following()
+            for run in database.runs(following)
+            if run.certain
+        ]
+
+    def doubtful_stretches(self) -> Iterator[Stretch]:
+        for database, following in self._with_following():
+            for run in database.runs(following):
+                if run.certain:
+                    continue
+                if database.is_out_of_order:
+                    yield Stretch((run,), lowest=0, below=None)
+                else:
+                    yield Stretch((run,), lowest=database.number, below=following)
+
+    def _with_following(self) -> Iterator[tuple[Database, int | None]]:
+        """Yield each database with the number of the next one in the file."""
+        numbers = [database.number for database in self._databases[1:]]
+        return zip(self._databases, [*numbers, None], strict=True)
+
+    def possible_fields(self) -> set[int]:
+        """Return the offsets of the records that may be fields of a damaged hash."""
+        offsets: set[int] = set()
+        if lookalikes.can_occur(servers.format_of(self._data[: records.HEADER_BYTES])):
+            for database, candidates in zip(self._databases, self._lookalikes, strict=True):
+                is_complete = database is not self._databases[-1] or records.EOF in self.kinds
+                offsets |= candidates.offsets(database, is_complete=is_complete)
+        for suspect in self.rare_suspects():
+            offsets.update(_strings_after(self._data, suspect))
+        return offsets
+
+    def rare_suspects(self) -> set[int]:
+        """Return the offsets of suspect records; none if there are too many to be damage."""
+        keys = sum(database.keys for database in self._databases)
+        rare = len(self._suspects) <= min(_MOST_SUSPECTS, _RARE + keys // 1000)
+        return set(self._suspects) if rare else set()
+
+    def announced(self) -> Counter[int]:
+        return Counter(
+            {
+                database.number: database.announced
+                for database in self._databases
+                if database.announced
+            }
+        )
+
+
+def _strings_after(data: Data, damaged: int) -> Iterator[int]:
+    """Yield the offsets of the strings after a damaged record, which may have ended too early."""
+    reader = records.Reader(data)
+    at = reader.read(damaged).end
+    for _field in range(FIELDS_LIKE_KEYS):
+        try:
+            record = reader.read(at)
+        except RecordError:
+            return
+        # BullMQ's counters are strings too, but unlike a job's fields they have a prefix.
+        if data[at] != records.STRING or b":" in (record.key or b""):
+            return
+        yield at
+        at = record.end
+
+
+def _oldest_format(kinds: set[int]) -> servers.Format:
+    if records.VALKEY_HASH_WITH_TTLS in kinds:
+        return servers.Format("VALKEY", 80)
+    since = (layouts.REDIS_SINCE.get(kind, 9) for kind in kinds)
+    return servers.Format("REDIS", max(since, default=9))

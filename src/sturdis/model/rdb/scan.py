@@ -1,0 +1,255 @@
+"""Reading a damaged RDB: its readable records, and the gaps between them.
+
+A record counts if a server would load it and nothing suggests that damage reaches into it. Behind
+damage, reading resumes where several records follow one another.
+"""
+
+import re
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from sturdis.model.rdb import checksum, damage, lookalikes, newer, records, values
+from sturdis.model.rdb.records import Data, Reader, Record, RecordError, UnknownTypeError
+
+
+@dataclass(frozen=True)
+class Gap:
+    """Bytes without a readable record."""
+
+    start: int
+    end: int
+    keys: tuple[bytes, ...]
+    """Keys in it whose names are readable; there may be more."""
+    why: str
+    unknown: tuple[UnknownTypeError, ...] = ()
+    """Places in it where an unknown type follows intact records."""
+
+
+_RECENT = 3
+"""Records before damage that are checked again. Random data rarely passes for more than one."""
+
+
+def scan(data: Data) -> Iterator[Record | Gap]:
+    """Yield the records of an RDB and the gaps between them, in order."""
+    reader, at = Reader(data), records.HEADER_BYTES
+    recent: deque[Record] = deque()
+    suspects = 0
+    while at < len(data):
+        try:
+            record = _read_valid(reader, at)
+            suspects += record.suspect
+            if record.suspect and suspects <= _SEARCHED:
+                _require_no_records(reader, record)
+        except RecordError as error:
+            gap = _find_gap(reader, list(recent), error)
+            yield from (record for record in recent if record.start < gap.start)
+            yield gap
+            recent.clear()
+            at = gap.end
+            if checksum.is_end(data, at):
+                return
+            continue
+        recent.append(record)
+        at = record.end
+        if record.kind == records.EOF:
+            break
+        if len(recent) > _RECENT:
+            yield recent.popleft()
+    yield from recent
+
+
+_SEARCHED = 100
+"""The most suspect records searched for swallowed records. More are taken as normal data."""
+
+
+def _require_no_records(reader: Reader, suspect: Record) -> None:
+    if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - 9):
+        raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
+
+
+def _holds_records(reader: Reader, record: Record) -> bool:
+    """Return whether a damaged length has made a key or value swallow other records."""
+    has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
+    for beginning in _BEGINNING.finditer(reader.data, record.start + 1, record.end):
+        start = beginning.start()
+        # In such a hash, each field without a TTL looks like a string.
+        if has_field_expiry and reader.data[start] == records.STRING:
+            continue
+        if not _records_follow(reader, start):
+            continue
+        inner = reader.read(start)
+        if has_field_expiry and lookalikes.may_be_field(reader.data, inner):
+            continue
+        # The last field of a hash can look like a string, and has real records after it.
+        if inner.end < record.end:
+            return True
+    return False
+
+
+def _read_valid(reader: Reader, at: int) -> Record:
+    """Return the record at an offset after validating its value.
+
+    Raises:
+        RecordError: There is none, or it is damaged.
+    """
+    if _is_cut_off_end(reader.data, at):
+        return Record(records.EOF, at, len(reader.data))
+    record = reader.read(at)
+    if record.key is not None:
+        elements = values.validate(reader.data, record)
+        if damage.holds_zeros(reader.data, record):
+            end = record.end if record.kind == records.STRING else None
+            raise RecordError(at, "the value holds a sector of zeros", record.key, end)
+        if damage.is_suspect(record.key, elements):
+            return record._replace(suspect=True)
+    elif record.kind == records.EOF and not checksum.is_end(reader.data, record.end):
+        raise RecordError(at, "data follows the end of the RDB")
+    return record
+
+
+def _is_cut_off_end(data: Data, at: int) -> bool:
+    """Return whether the EOF opcode is at an offset, and the file ends inside its checksum."""
+    return 0 < len(data) - at <= records.CHECKSUM_BYTES and data[at] == records.EOF
+
+
+def _is_proven_end(data: Data, at: int) -> bool:
+    """Return whether the EOF opcode is at an offset, with the checksum of all that precedes it."""
+    end = at + 1 + records.CHECKSUM_BYTES
+    return end <= len(data) and data[at] == records.EOF and checksum.residue(data, end) == 0
+
+
+def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
+    """Return the gap around damage, which may begin in one of the recent records."""
+    if error.end is not None and _records_follow(reader, error.end):
+        # Only the value is damaged. It is not searched, as it may hold an RDB itself.
+        return Gap(error.start, error.end, _readable([error.key]), error.why)
+    if _is_proven_end(reader.data, error.start):  # no record before it can be damaged
+        return Gap(error.start, _resume(reader, error.start + 1), (), error.why)
+    suspects = (
+        index
+        for index, record in enumerate(recent)
+        if record.suspect or damage.may_end_in_stale_sector(record, error)
+    )
+    intact = next(suspects, len(recent))
+    while intact and damage.may_reach_into(reader.data, recent[intact - 1], error):
+        intact -= 1
+    start = recent[intact].start if intact < len(recent) else error.start
+    keys = _readable([*(record.key for record in recent[intact:]), error.key])
+    end = _resume(reader, start + 1)
+    follows_intact = not recent[-1].suspect if recent else reader.format is not None
+    first = (error,) if isinstance(error, UnknownTypeError) and follows_intact else ()
+    unknown = (*first, *islice(_unknown_records(reader, error.start + 1, end), 1))
+    return Gap(start, end, keys, error.why, unknown)
+
+
+def _readable(keys: list[bytes | None]) -> tuple[bytes, ...]:
+    return tuple(key for key in keys if key and damage.first_binary(key) is None)
+
+
+def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
+    """Yield the records of unknown types inside a gap, which a newer server may have written.
+
+    Only those after a valid packed collection count, since damage does not produce one by chance.
+    """
+    for beginning in _BEGINNING.finditer(reader.data, start, end):
+        if reader.data[beginning.start()] not in values.PACKED:
+            continue
+        try:
+            at = _read_valid(reader, beginning.start()).end
+        except RecordError:
+            continue
+        try:
+            while at < end:
+                at = _read_valid(reader, at).end
+        except UnknownTypeError as error:
+            if newer.has_text_key(reader.data, error.type_at):
+                yield error
+        except RecordError:
+            pass
+
+
+_BEGINNING = re.compile(
+    rb"(?=[\x00\x02\x04\x05\x07\x0a-\x1c\x1e\x20]"
+    rb"(?:(?:[\x01-\x3f]|[\x40-\x43].)[ -~\x80-\xff]|[\xc0-\xc2]|\xc3[\x01-\x43])"
+    rb"|\xfc.{5}\x01\x00\x00[\x00-\x21\xf3\xf8\xf9]"
+    rb"|\xfe.{1,5}\xfb)",
+    re.DOTALL,
+)
+"""Where reading may resume: a type and a key, an expiry from 2004 to 2039, or SELECTDB.
+
+Keys that are numbers are stored as such, and long ones that repeat themselves are compressed. Types
+that Redis 4 and later do not write do not count.
+"""
+
+_TORN_EXPIRY = b"\x01\x00\x00"
+"""The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
+
+_EXPIRY = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
+"""The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
+
+FIELDS_LIKE_KEYS = 2
+"""How many trailing fields of a damaged hash can be mistaken for string records."""
+
+_IN_A_ROW = 5
+"""Keys that must be readable in a row before reading resumes."""
+
+
+def _resume(reader: Reader, at: int) -> int:
+    """Return the next offset where records follow; the end of the RDB if there is none."""
+    for beginning in _BEGINNING.finditer(reader.data, at):
+        start = beginning.start()
+        if _records_follow(reader, start):
+            doubtful = _doubtful(reader, start)
+            resumed = doubtful[-1].end if doubtful else start
+            passed = (*doubtful, reader.read(resumed))
+            still_follow = not doubtful or _records_follow(reader, resumed)
+            if still_follow and not any(_holds_records(reader, record) for record in passed):
+                return resumed
+    size = len(reader.data)
+    return next((end for end in checksum.possible_ends(reader.data) if at <= end < size), size)
+
+
+def _doubtful(reader: Reader, start: int) -> list[Record]:
+    """Return the first records after damage that may be artefacts of its bytes."""
+    doubtful = []
+    if _may_be_torn(reader, start):
+        doubtful.append(reader.read(start))
+        start = doubtful[-1].end
+    for _field in range(FIELDS_LIKE_KEYS):
+        if reader.data[start] == records.STRING:
+            doubtful.append(reader.read(start))
+            start = doubtful[-1].end
+    return [*doubtful, reader.read(start)] if _lacks_expiry(reader.data, start) else doubtful
+
+
+def _may_be_torn(reader: Reader, at: int) -> bool:
+    """Return whether a sector ends before a record's key, so its type or expiry may be damaged."""
+    record = reader.read(at)
+    sector_end = at - at % damage.SECTOR + damage.SECTOR
+    return record.key is not None and sector_end <= record.value - len(record.key)
+
+
+def _lacks_expiry(data: Data, at: int) -> bool:
+    return data[at - len(_TORN_EXPIRY) : at] == _TORN_EXPIRY
+
+
+def _records_follow(reader: Reader, at: int) -> bool:
+    """Return whether several keys are readable from an offset on, or all up to the end."""
+    if _lacks_expiry(reader.data, at):
+        return False
+    readable_keys = 0
+    try:
+        while readable_keys < _IN_A_ROW:
+            record = _read_valid(reader, at)
+            at = record.end
+            if record.kind == records.EOF:
+                return True
+            if record.key is not None:
+                if readable_keys == 0 and damage.first_binary(record.key) is not None:
+                    return False
+                readable_keys += 1
+    except RecordError:
+        return False
+    return True

@@ -1,0 +1,93 @@
+"""Hash templates of Redis 8.10: field names that are stored once for all hashes that have them.
+
+An RDB lists its templates before its first key, and hashes refer to them by id. The types that
+carry their own field names are written by DUMP, and servers load them from an RDB too.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from sturdis.model.rdb import layouts, packed
+from sturdis.model.rdb.encoding import Data, length, skip_string, string
+
+Fields = tuple[bytes, ...]
+
+_PACKED = (layouts.PACKED_TEMPLATE_HASH, layouts.PACKED_TEMPLATE_REFERENCE)
+"""Types whose values are one listpack, which begins with the id of the template."""
+
+TYPES = frozenset((*_PACKED, layouts.TEMPLATE_HASH, layouts.TEMPLATE_REFERENCE))
+
+_FIELDS_IN_LISTPACK, _FIELDS_AS_STRINGS = 0, 1
+
+
+def read_fields(data: Data, at: int) -> tuple[Fields, int]:
+    """Return a counted row of field names, and the offset after it.
+
+    Raises:
+        ValueError: They are damaged.
+    """
+    strings: list[int] = []
+    end = layouts.skip_counted(data, at, strings, each=1)
+    return _validated([string(data, start)[0] for start in strings]), end
+
+
+def _validated(fields: Sequence[bytes]) -> Fields:
+    if not fields or list(fields) != sorted(set(fields), key=lambda field: (len(field), field)):
+        raise ValueError("damaged hash template: its fields are not in order")
+    return tuple(fields)
+
+
+def skip_hash(
+    data: Data, kind: int, at: int, strings: list[int], templates: Mapping[int, Fields]
+) -> tuple[Fields, int]:
+    """Return the field names of the hash at an offset, and the offset after it.
+
+    Args:
+        data: The file.
+        kind: One of `TYPES`.
+        at: The offset of the value.
+        strings: Takes the offset of each string that holds values.
+        templates: Those of the file, by id.
+
+    Raises:
+        ValueError: It is damaged, or its template is lost.
+    """
+    if kind == layouts.PACKED_TEMPLATE_REFERENCE:
+        fields = _template(templates, int(packed.listpack(string(data, at)[0])[0]))
+    elif kind == layouts.TEMPLATE_REFERENCE:
+        number, at = length(data, at)
+        fields = _template(templates, number)
+    else:
+        fields, at = _own_fields(data, at)
+    for _ in range(1 if kind in _PACKED else len(fields)):
+        strings.append(at)
+        at = skip_string(data, at)
+    return fields, at
+
+
+def _template(templates: Mapping[int, Fields], number: int) -> Fields:
+    if number not in templates:
+        raise ValueError("the template of the hash is lost")
+    return templates[number]
+
+
+def _own_fields(data: Data, at: int) -> tuple[Fields, int]:
+    form, at = length(data, at)
+    if form == _FIELDS_AS_STRINGS:
+        return read_fields(data, at)
+    if form != _FIELDS_IN_LISTPACK:
+        raise ValueError("damaged hash template: unknown encoding")
+    listpack, at = string(data, at)
+    return _validated(packed.listpack(listpack)), at
+
+
+def elements(data: Data, kind: int, fields: Fields, strings: Sequence[int]) -> Iterator[bytes]:
+    """Yield the fields and values of a hash in turn.
+
+    Raises:
+        ValueError: It has another number of values than of fields.
+    """
+    values = [string(data, at)[0] for at in strings]
+    if kind in _PACKED:
+        values = packed.listpack(values[0])[1:]
+    for pair in zip(fields, values, strict=True):
+        yield from pair

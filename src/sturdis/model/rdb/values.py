@@ -1,0 +1,107 @@
+"""The values of an RDB's records: their elements, and whether a server would load them."""
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+
+from sturdis.model.rdb import layouts, packed, records, templates
+from sturdis.model.rdb.records import Data, Record, RecordError
+
+_UNPACK: Mapping[int, Callable[[bytes], list[bytes]]] = {
+    layouts.ZIPMAP: packed.zipmap,
+    11: packed.intset,
+    **dict.fromkeys((10, 12, 13, 14), packed.ziplist),
+    **dict.fromkeys((16, 17, 18, 20, 23, 25), packed.listpack),
+}
+"""Types whose strings are packed collections."""
+
+PACKED = frozenset(_UNPACK)
+
+_PACKED_SORTED_SETS = (12, 17)
+_PACKED_HASHES_WITH_TTLS = (23, 25)
+_QUICKLIST, _PLAIN_NODE = 18, 1
+
+_MODULES = (6, 7)
+_MAY_BE_EMPTY = (*layouts.STREAMS, *_MODULES, layouts.ARRAY, layouts.GCRA)
+"""Types for which `elements` may yield nothing. Servers delete empty keys of other types."""
+
+_UNIQUE = {
+    **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
+    **dict.fromkeys((records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
+}
+"""Types in which every element, or every second one, must be unique."""
+
+_COMPARED = 1 << 20
+"""The most elements of one value that are checked for duplicates. That takes 100 MB."""
+
+
+def elements(data: Data, record: Record) -> Iterator[bytes]:
+    """Yield the elements of a value, numbers as text.
+
+    For a hash these are its fields and values in turn, for a sorted set the members without their
+    scores, for a stream the entries of its listpacks and the names in its groups, for an array its
+    strings. The data of a module has none.
+
+    Raises:
+        ValueError: The value is damaged.
+    """
+    if record.kind in layouts.STREAMS:
+        yield from _stream_elements(data, record)
+        return
+    if record.kind in templates.TYPES:
+        yield from templates.elements(data, record.kind, record.fields, record.strings)
+        return
+    unpack = _UNPACK.get(record.kind)
+    for at in record.strings:
+        text, _end = records.string(data, at)
+        if unpack is None or (record.kind == _QUICKLIST and data[at - 1] == _PLAIN_NODE):
+            yield text
+        elif record.kind in _PACKED_SORTED_SETS:
+            yield from _members(unpack(text))
+        elif record.kind in _PACKED_HASHES_WITH_TTLS:
+            triples = unpack(text)
+            for field, value in zip(triples[::3], triples[1::3], strict=True):
+                yield from (field, value)
+        else:
+            yield from unpack(text)
+
+
+def _members(members_and_scores: list[bytes]) -> list[bytes]:
+    for score in members_and_scores[1::2]:
+        float(score)  # a hash whose type is damaged has other values
+    return members_and_scores[::2]
+
+
+def _stream_elements(data: Data, record: Record) -> Iterator[bytes]:
+    nodes, _end = records.length(data, record.value)
+    for number, at in enumerate(record.strings):
+        text, _end = records.string(data, at)
+        if number >= 2 * nodes:
+            yield text
+        elif number % 2:  # the others are ids, in binary
+            yield from packed.listpack(text)
+
+
+def validate(data: Data, record: Record) -> list[bytes]:
+    """Check that a server would load the value of a record.
+
+    Returns:
+        Its elements, or the first million of them.
+
+    Raises:
+        RecordError: It would not.
+    """
+    try:
+        all_elements = elements(data, record)
+        compared = list(islice(all_elements, _COMPARED))
+        for _element in all_elements:
+            pass
+    except (IndexError, ValueError) as error:
+        raise RecordError(record.start, str(error), record.key) from None
+    if not compared and record.kind not in _MAY_BE_EMPTY:
+        raise RecordError(record.start, "it has no element", record.key)
+    step = _UNIQUE.get(record.kind)
+    if step is not None:
+        unique = compared[::step]
+        if len(set(unique)) != len(unique) or len(compared) % step:
+            raise RecordError(record.start, "an element occurs twice", record.key)
+    return compared

@@ -1,0 +1,37 @@
+"""Where the pods around the server run: the proxy, the archiver and `watch`."""
+
+from sturdis.model.manifests import DEPLOYMENT, Manifest
+from sturdis.model.render import metadata, workload
+from sturdis.model.spec import Spec
+
+EVICTION_SECONDS = 10
+"""Seconds until these pods are evicted from a lost node, instead of 300. They have no volume, so
+moving them early is safe."""
+
+
+def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
+    """Return the fields of a pod that leaves a lost node quickly, and avoids the server's node.
+
+    Args:
+        spec: The deployment's spec. Its `pod.affinity` is for the server alone.
+        avoided: The weight and labels of pods whose nodes it avoids; by default the server's.
+    """
+    anti_affinity = metadata.anti_affinity(*(avoided or [(100, metadata.selector(spec))]))
+    fields = workload.placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
+    fields.pop("affinity", None)
+    return fields | {"affinity": anti_affinity}
+
+
+def one_pod(spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest) -> Manifest:
+    """Return the Deployment of one client of the server, whose old pod stops before a new one."""
+    labels = selector | metadata.client_label(spec) | spec.labels
+    annotations = {"annotations": spec.annotations} if spec.annotations else {}
+    return DEPLOYMENT.manifest(
+        metadata=meta,
+        spec={
+            "replicas": 1,
+            "selector": {"matchLabels": selector},
+            "strategy": {"type": "Recreate"},
+            "template": {"metadata": {"labels": labels, **annotations}, "spec": pod},
+        },
+    )

@@ -1,0 +1,57 @@
+"""Estimates how long writes wait while pods are replaced: docs/move-or-scale.md#downtime."""
+
+import math
+
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
+from sturdis.text import units
+
+RESTART_SECONDS = 10
+"""Time from a pod's end until its replacement serves, without loading data or pulling the image."""
+
+FAILOVER_SECONDS = 10
+"""Time from the master's exit until clients write to the new master."""
+
+SWITCH_SECONDS = 2
+"""Time from the start of a planned failover until clients write to the new master."""
+
+PROXY_NOTICE = "writes wait about 1 s: clients reconnect as the proxy's pods are replaced"
+
+
+def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
+    """Return how long writes wait when each pod of a deployment is replaced.
+
+    Args:
+        spec: The deployment.
+        hands_over: Whether the running pods are known to hand over before they stop.
+    """
+    if metadata.is_replicated(spec) and hands_over:
+        return f"writes wait about {SWITCH_SECONDS} s when the master hands over to another pod"
+    if metadata.is_replicated(spec):
+        return (
+            f"writes wait about {FAILOVER_SECONDS} s each time that the master's pod is replaced, "
+            f"up to {metadata.SERVERS} times"
+        )
+    return f"writes wait {_restart(spec)} while {metadata.pod_name(spec)} restarts"
+
+
+def scale_out_notice(spec: Spec) -> str:
+    """Return how long writes wait when one server becomes three."""
+    return (
+        f"writes wait about {FAILOVER_SECONDS} s, once: {metadata.pod_name(spec)} serves until "
+        "both new servers have copied it, and one of them takes over when it restarts"
+    )
+
+
+def switch_notice(spec: Spec) -> str:
+    """Return how long writes wait when the first pod is made master."""
+    return f"writes wait about {SWITCH_SECONDS} s while {metadata.pod_name(spec)} becomes master"
+
+
+def _restart(spec: Spec) -> str:
+    rate = liveness.LOAD_BYTES_PER_SECOND
+    longest = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
+    per_second = units.human_bytes(rate)
+    return f"about {RESTART_SECONDS} s, plus 1 s per {per_second} of data ({longest} s if full),"

@@ -1,0 +1,114 @@
+"""What `apply`, `render` and topology.sh share about a change of master, topology or owner."""
+
+from sturdis.model.commands import Commands
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, pod_scripts
+from sturdis.model.render.redis_conf import PROMOTABLE, STURDIS
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
+from sturdis.model.spec import Spec
+
+SUSPENDED_DOWN_AFTER = 2_000_000_000
+"""down-after-milliseconds of a sentinel that starts no failover: 23 days, which fits a C int."""
+
+MARKER = f"{metadata.DATA_FOLDER}/handed-over"
+"""Marker file, written to each volume once pod 0 is master and is to become the only server."""
+
+MEMBER_VOLUME = "that of one of several servers"
+"""Part of the error with which a single server refuses the volume of a Sentinel pod that was not
+prepared for scaling in."""
+
+
+PREFERRED = 1
+"""replica-priority of the replica that sentinels promote before all others."""
+
+CATCH_UP_MS = 5000
+"""Longest time for which a master holds writes back until its successor has all of them."""
+
+LINGER_SECONDS = 6
+"""How long a demoted master keeps running, so that the proxies learn of the new master from the
+sentinels before they see this server disappear."""
+
+STOP = "stop.sh"
+"""Name of the script that the kubelet runs before it stops one of several servers."""
+
+
+def step_down_script() -> str:
+    """Return shell commands that make a master switch roles with a replica.
+
+    They run in the master's container, and need the shell variables `master_name` and `successors`.
+    They exit with 1 if the server stays master.
+    """
+    return (
+        f"server_port={REDIS_PORT} sentinel_port={SENTINEL_PORT}\n"
+        f"preferred={PREFERRED} promotable={PROMOTABLE} catch_up={CATCH_UP_MS}\n"
+        f"{pod_scripts.script_part('step_down.sh')}"
+    )
+
+
+def stop_script(spec: Spec) -> str:
+    """Return the preStop script, in which a master hands over, if possible to the next pod.
+
+    A rollout begins with the last pod, so the next one has been replaced already.
+    """
+    return f"""\
+# Written by sturdis; edit the spec, not this file.
+# Before its pod stops, a master hands over: docs/decisions/sentinel.md#hand-over
+[ ! -e {MARKER} ] || exit 0 # it is about to become the only server
+master_name={metadata.master_name(spec)}
+successors=$(echo "$ADDRESSES $ADDRESSES" | cut -d ' ' -f "$((${{POD##*-}} + 2))-")
+{step_down_script()}sleep {LINGER_SECONDS}
+"""
+
+
+def _containers(stateful_set: Manifest) -> list[Manifest]:
+    return list(stateful_set["spec"]["template"]["spec"]["containers"])
+
+
+def has_sentinels(stateful_set: Manifest) -> bool:
+    """Return whether the pods of a StatefulSet run sentinels."""
+    return any(container["name"] == "sentinel" for container in _containers(stateful_set))
+
+
+def hands_over(pod: Manifest) -> bool:
+    """Return whether a pod runs `STOP` before it stops; those of earlier releases do not."""
+    return any(
+        "preStop" in container.get("lifecycle", ()) for container in pod["spec"]["containers"]
+    )
+
+
+def secret_of(stateful_set: Manifest) -> str | None:
+    """Return the name of the Secret with a StatefulSet's replication password, if any."""
+    for container in _containers(stateful_set):
+        for variable in container.get("env") or ():
+            if variable["name"] == STURDIS.variable:
+                source = variable.get("valueFrom") or {}
+                reference: dict[str, str] = source.get("secretKeyRef") or {}
+                return reference.get("name")
+    return None
+
+
+def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
+    """Return the steps after a rendered tree was pushed in the place of a handwritten one."""
+    orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
+    prepare = commands.sturdis("apply", "--prepare")
+    return (
+        f"wait until the sync has failed on the StatefulSet, then: {orphan}",
+        f"if the pod has been replaced since it was prepared, label the new one: {prepare}",
+        f"if Argo CD has stopped retrying by then, press Sync, or: argocd app sync {spec.name}",
+    )
+
+
+def sentinel_clients_warning(spec: Spec) -> str:
+    """Return the warning for three servers that become one."""
+    return (
+        f"port {SENTINEL_PORT} closes: clients that ask the sentinels must connect to "
+        f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} instead"
+    )
+
+
+def plain_clients_warning(spec: Spec) -> str:
+    """Return the warning for one server that becomes three without a proxy."""
+    return (
+        f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} closes, as proxy.image is null: clients "
+        f"must ask the sentinels on port {SENTINEL_PORT} instead"
+    )

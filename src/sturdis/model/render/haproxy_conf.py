@@ -1,0 +1,318 @@
+"""haproxy.cfg: port 6379 leads to the one server that is master: docs/decisions/proxy.md."""
+
+from collections.abc import Iterator
+
+from sturdis.model import spec as specs
+from sturdis.model.render import metadata
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.sentinel_conf import QUORUM
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.model.spec import Spec
+
+HEALTH_PORT = 8404
+READY_PATH, ALIVE_PATH = "/ready", "/alive"
+
+INTERVAL = 1000
+"""Milliseconds between two checks, and the longest wait for a check's connection."""
+
+REPLY_TIMEOUT = 1500
+"""Milliseconds of silence after which a check fails."""
+
+HANDOVER = 2 * INTERVAL + 500
+"""Milliseconds for which a new master must pass its check before it gets clients, unless all other
+servers replicate from it. By then every proxy has dropped the old master: one check interval to see
+the sentinels' votes, and one to act."""
+
+BRIEF_CONNECT = 250
+"""Connect timeout, in milliseconds, of the checks that keep running while a pod is down."""
+
+WARM_UP = 4
+"""Seconds after its start in which HAProxy admits no clients, because it considers servers to be up
+until they are first checked."""
+
+SILENT_SECONDS = 20
+"""TCP user timeout towards a single server: without ACKs for this long, its connections close."""
+
+CONNECTIONS_PER_ROLE = 2.5
+"""Upper bound on health-check connections per ROLE command. `doctor` uses it to tell the proxies'
+checks from client churn."""
+
+OWN_ADDRESS = "POD_IP"
+"""Environment variable with the address to listen on."""
+
+
+def address_variable(number: int) -> str:
+    """Return the name of the environment variable with the address of a pod's Service."""
+    return f"ADDRESS_{number}"
+
+
+def master_timeout(longest_script: int) -> int:
+    """Return the milliseconds of silence after which the master's connections are closed.
+
+    That is less than the sentinels wait, so that a frozen master acknowledges nothing when it wakes
+    after a failover.
+    """
+    return REPLY_TIMEOUT + 1000 * longest_script
+
+
+def haproxy_conf(spec: Spec) -> str:
+    """Return the text of haproxy.cfg, which takes addresses and password from the environment."""
+    if not metadata.is_replicated(spec):
+        return "\n".join((_PREAMBLE, *_single_server(spec)))
+    sections = (
+        _PREAMBLE,
+        *_frontends(spec),
+        _master(spec),
+        *(_votes(spec, number) for number in metadata.pod_numbers(spec)),
+        *(_settled(spec, number) for number in metadata.pod_numbers(spec)),
+        _sentinels(spec),
+        _listening(spec),
+        _refusing(spec),
+    )
+    return "\n".join(sections)
+
+
+_PREAMBLE = f"""\
+# Written by sturdis from the spec; edit the spec, not this file.
+global
+  nbthread 1
+  # Nearly as many as a server accepts by default, or as the limit of open files allows.
+  maxconn 9900
+  no strict-limits
+  # A process that is stopping no longer checks who is master.
+  hard-stop-after 1s
+  set-var proc.started date
+
+defaults
+  mode tcp
+  timeout connect 2s
+  timeout check {REPLY_TIMEOUT}
+  # Idle connections are normal with BullMQ; keepalives find those whose client is gone.
+  timeout client 24d
+  timeout server 24d
+  timeout client-fin 10s
+  timeout server-fin 10s
+  option clitcpka
+  clitcpka-idle 60s
+  default-server inter {INTERVAL} fall 1 rise 1
+"""
+
+_WARMING_UP = f"acl warming_up date,sub(proc.started) 0:{WARM_UP - 1}"
+
+
+def _single_server(spec: Spec) -> Iterator[str]:
+    """Yield the sections for one server, which needs no checks: the kernel notices a lost node."""
+    listeners = {"clients": REDIS_PORT}
+    if spec.access.tls_secret:
+        listeners["clients-tls"] = TLS_PORT
+    for name, port in listeners.items():
+        yield f"""\
+listen {name}
+  {_bind(port)}
+  # A lost node closes no connection. A busy server's kernel still acknowledges keepalives.
+  option srvtcpka
+  srvtcpka-idle 5s
+  srvtcpka-intvl 5s
+  # New clients are held until the server is back, so that their backoff does not grow.
+  retries 60
+  option abortonclose
+  server {metadata.pod_name(spec)} {_pod_address(0, port)} tcp-ut {SILENT_SECONDS}s
+"""
+    yield f"""\
+frontend health
+  mode http
+  {_bind(HEALTH_PORT)}
+  timeout client 10s
+  http-request return status 200
+"""
+
+
+def _frontends(spec: Spec) -> Iterator[str]:
+    pods = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
+    absent = "".join(
+        f"  http-request return status 404 if {{ path_beg /pod/{pod} }} "
+        f"!{{ srv_is_up(listening/{pod}) }}\n"
+        for pod in pods
+    )
+    yield f"""\
+frontend clients
+  {_bind(REDIS_PORT)}
+{_ADMISSION}
+  default_backend master
+"""
+    if spec.access.tls_secret:
+        tracked = (
+            f"  server {metadata.pod_name(spec, number)} {_pod_address(number, TLS_PORT)} "
+            f"track master/{metadata.pod_name(spec, number)} on-marked-down shutdown-sessions\n"
+            for number in metadata.pod_numbers(spec)
+        )
+        yield f"""\
+# TLS ends at the server.
+listen clients-tls
+  {_bind(TLS_PORT)}
+{_ADMISSION}
+{"".join(tracked)}"""
+    yield f"""\
+frontend sentinel-clients
+  {_bind(SENTINEL_PORT)}
+  default_backend sentinels
+
+# Ready without a master too: sentinels must be reachable during a failover.
+# Not alive if it has no master and its password is refused: a restart reads the Secret again.
+frontend health
+  mode http
+  {_bind(HEALTH_PORT)}
+  timeout client 10s
+{absent}  http-request return status 200 if {{ path_beg /pod/ }}
+  {_WARMING_UP}
+  http-request return status 200 if warming_up {{ path {ALIVE_PATH} }}
+  http-request return status 503 if warming_up
+  acl locked_out nbsrv(refusing) gt 0
+  http-request return status 503 if {{ path {ALIVE_PATH} }} locked_out {{ nbsrv(master) eq 0 }}
+  http-request return status 200
+"""
+
+
+_ADMISSION = f"""\
+  # Without exactly one master a connection is held briefly, which slows the client's backoff.
+  # Not `!warming_up`: HAProxy would wait out the delay to see whether that becomes true.
+  acl warm date,sub(proc.started) ge {WARM_UP}
+  acl warm date,sub(proc.started) lt 0
+  tcp-request inspect-delay 2s
+  tcp-request content accept if warm {{ nbsrv(master) eq 1 }}
+  tcp-request content reject if WAIT_END"""
+
+
+def _bind(port: int) -> str:
+    return f'bind "${{{OWN_ADDRESS}}}:{port}"'
+
+
+def _pod_address(number: int, port: int) -> str:
+    return f'"${{{address_variable(number)}}}:{port}"'
+
+
+def _servers(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
+    return "".join(
+        f"  server {metadata.pod_name(spec, number)}{suffix} "
+        f"{_pod_address(number, port)} check{options}\n"
+        for number in metadata.pod_numbers(spec)
+    )
+
+
+_PASSWORD = f"env({STURDIS.variable})"
+
+# As a RESP array, which takes any password.
+_AUTH = (
+    rf"tcp-check send-lf *3\r\n$4\r\nAUTH\r\n${len(STURDIS.name)}\r\n{STURDIS.name}\r\n"
+    rf"$%[{_PASSWORD},length]\r\n%[{_PASSWORD}]\r\n"
+)
+
+_CONNECT = rf"""  option tcp-check
+  tcp-check connect addr "${{{OWN_ADDRESS}}}" port {HEALTH_PORT}
+  tcp-check send-lf GET\ /pod/%[srv_name]\ HTTP/1.0\r\n\r\n
+  tcp-check expect min-recv 12 rstring ^HTTP/1..\ 200
+  tcp-check connect default"""
+
+_LOGIN = f"""\
+{_CONNECT}
+  {_AUTH}
+  tcp-check expect min-recv 1 string +OK"""
+
+
+def _is_master(spec: Spec) -> str:
+    return rf"""  timeout check {master_timeout(specs.longest_script(spec))}
+{_LOGIN}
+  tcp-check send ROLE\r\n
+  tcp-check expect min-recv 1 string $6\r\nmaster\r\n"""
+
+
+def _election(spec: Spec) -> tuple[str, str]:
+    """Return the vote counts that a check sends with ECHO, and the regex that a master matches."""
+    first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
+    rivals = "".join(f",%[nbsrv({other})]" for other in others)
+    no_rival = f",[0-{QUORUM - 1}]" * len(others)
+    return (
+        f"votes=%[srv_name,nbsrv];%[srv_name]=%[nbsrv(single)]{rivals}",
+        f"votes=[{QUORUM}-9]|;{first}=1{no_rival}",
+    )
+
+
+def _settled(spec: Spec, number: int) -> str:
+    pod, (counts, elected) = metadata.pod_name(spec, number), _election(spec)
+    return rf"""# Up: {pod} has been master for so long that other proxies have left the former one.
+backend {pod}-settled
+{_is_master(spec)}
+  tcp-check send-lf ECHO\ {counts}\r\n
+  tcp-check expect min-recv 1 rstring {elected}
+  server {pod} {_pod_address(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER}
+"""
+
+
+def _master(spec: Spec) -> str:
+    first, (counts, elected) = metadata.pod_name(spec), _election(spec)
+    numbers = metadata.pod_numbers(spec)
+    member = "|".join(f"${{{address_variable(number)}}}" for number in numbers)
+    follower = f"ip=({member}),port=[0-9]+,state=online,offset=[0-9]+,lag=[01][^0-9][^@]*"
+    followed = f"({follower}){{{len(numbers) - 1}}}"
+    settled = "settled=%[srv_name,concat(-settled),nbsrv]"
+    options = f" downinter {INTERVAL // 2} on-marked-down shutdown-sessions"
+    return rf"""# Up: a server that says that it is master, has settled, and that most sentinels
+# name; or a single server that they have not replaced; or a master that all other servers follow,
+# as after a hand-over. A check can only judge a reply, so the server echoes the counts; the backend
+# with a server's name counts its votes.
+backend master
+{_is_master(spec)}
+  tcp-check send-lf ECHO\ {settled};{counts}\r\nINFO\ replication\r\n
+  tcp-check expect min-recv 1 rstring "settled=1[^@]*({elected})|{followed}"
+{_servers(spec, REDIS_PORT, options)}
+# Up: the first pod runs a single server, as it does while the topology is being changed.
+backend single
+{_LOGIN}
+  tcp-check send CONFIG\ GET\ replica-announce-ip\r\n
+  tcp-check expect min-recv 1 string \r\n$0\r\n
+  server {first} {_pod_address(0, REDIS_PORT)} check
+"""
+
+
+def _votes(spec: Spec, number: int) -> str:
+    pod = metadata.pod_name(spec, number)
+    return rf"""# Up: the sentinels that name {pod} as master.
+backend {pod}
+{_LOGIN}
+  tcp-check send SENTINEL\ GET-MASTER-ADDR-BY-NAME\ {metadata.master_name(spec)}\r\n
+  tcp-check expect min-recv 1 string "\r\n${{{address_variable(number)}}}\r\n"
+{_servers(spec, SENTINEL_PORT)}"""
+
+
+_RELAXED_CHECK = f" fall 3 downinter {2 * INTERVAL}"
+
+
+def _sentinels(spec: Spec) -> str:
+    return rf"""# Up: the sentinels that answer, if only with NOAUTH.
+backend sentinels
+  timeout connect {BRIEF_CONNECT}
+  option redispatch
+  option tcp-check
+  tcp-check send PING\r\n
+  tcp-check expect rstring ^[-+]
+{_servers(spec, SENTINEL_PORT, f"{_RELAXED_CHECK} on-marked-down shutdown-sessions")}"""
+
+
+def _listening(spec: Spec) -> str:
+    return f"""\
+# Up: the servers that accept connections. A connection to a Service without a pod keeps HAProxy
+# busy until it times out, so the other checks ask the frontend `health` for this result first.
+backend listening
+  timeout connect {BRIEF_CONNECT}
+{_servers(spec, REDIS_PORT, _RELAXED_CHECK)}"""
+
+
+def _refusing(spec: Spec) -> str:
+    slow_check = f" inter {2 * INTERVAL}"
+    return f"""\
+# Up: the servers and sentinels that refuse the proxy's password.
+backend refusing
+{_CONNECT}
+  {_AUTH}
+  tcp-check expect min-recv 1 string -WRONGPASS
+{_servers(spec, REDIS_PORT, slow_check)}{_servers(spec, SENTINEL_PORT, slow_check, "-sentinel")}"""

@@ -1,0 +1,173 @@
+"""Names, labels and selectors of a deployment's objects."""
+
+from collections.abc import Mapping
+
+from sturdis.model.manifests import Manifest
+from sturdis.model.spec import Spec
+
+MANAGER = "sturdis"
+"""Field manager of server-side apply, and the value of `MANAGED_BY`."""
+
+MANAGED_BY = "app.kubernetes.io/managed-by"
+
+COMPONENT = "app.kubernetes.io/component"
+HEADLESS = "headless"
+"""Component of the Service for Prometheus; clients use the other one."""
+
+MEMBER = "member"
+"""Component label of a per-pod Service."""
+
+PASSWORD_KEY = "password"  # noqa: S105  a key's name
+EXPORTER_KEY = "exporter-password"
+STURDIS_KEY = "sturdis-password"
+"""Keys of the Secret `access.passwordSecret`: for the application, the exporter, and Sturdis."""
+
+PREVIOUS_KEY = "previous-password"
+"""Optional key of that Secret: the application's old password, still accepted during a rotation."""
+
+CONFIG_FOLDER = "/etc/redis"
+DATA_FOLDER = "/data"
+RUN_FOLDER = "/run/redis"
+TLS_FOLDER = "/etc/redis-tls"
+"""Folders in the container: its configuration, its volume, files created at each start, and the
+certificate."""
+
+
+def selector(spec: Spec) -> dict[str, str]:
+    """Return the labels that select the deployment's pods; they can never change.
+
+    app.kubernetes.io/instance is not used, since Argo CD may overwrite it.
+    """
+    return selector_of(spec.name)
+
+
+def selector_of(name: str) -> dict[str, str]:
+    """Return the labels that select the pods of the workload with this name."""
+    return {"app.kubernetes.io/name": name, MANAGED_BY: MANAGER}
+
+
+def is_rendered(stateful_set: Manifest) -> bool:
+    """Return whether Sturdis has rendered a StatefulSet, whoever has applied it."""
+    selected = (stateful_set["spec"].get("selector") or {}).get("matchLabels") or {}
+    return selected.get(MANAGED_BY) == MANAGER
+
+
+def labels(spec: Spec, component: str = "") -> dict[str, str]:
+    """Return the labels of an object of the deployment."""
+    return selector(spec) | ({COMPONENT: component} if component else {})
+
+
+def meta(
+    spec: Spec,
+    name: str,
+    *,
+    component: str = "",
+    annotations: Mapping[str, str] | None = None,
+    more_labels: Mapping[str, str] | None = None,
+) -> Manifest:
+    """Return the metadata of an object in the deployment's namespace."""
+    fields: Manifest = {
+        "name": name,
+        "namespace": spec.namespace,
+        "labels": labels(spec, component) | dict(more_labels or {}) | spec.labels,
+    }
+    all_annotations = dict(annotations or {}) | spec.annotations
+    return fields | ({"annotations": all_annotations} if all_annotations else {})
+
+
+def anti_affinity(*avoided: tuple[int, dict[str, str]]) -> Manifest:
+    """Return the affinity that prefers nodes without certain pods, given by weight and labels."""
+    preferred = [
+        {
+            "weight": weight,
+            "podAffinityTerm": {
+                "labelSelector": {"matchLabels": labels},
+                "topologyKey": "kubernetes.io/hostname",
+            },
+        }
+        for weight, labels in avoided
+    ]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+
+def headless_name(spec: Spec) -> str:
+    """Return the name of the Service that gives the pod its own DNS name."""
+    return f"{spec.name}-{HEADLESS}"
+
+
+SERVERS = 3
+"""Number of pods in a Sentinel deployment. Each runs a server and a sentinel."""
+
+
+def is_replicated(spec: Spec) -> bool:
+    """Return whether a deployment has several servers, which sentinels watch over."""
+    return spec.topology == "sentinel"
+
+
+def is_plain(spec: Spec) -> bool:
+    """Return whether the spec has `profile: plain`, which renders no scripts and no ConfigMap."""
+    return spec.profile == "plain"
+
+
+def has_proxy(spec: Spec) -> bool:
+    """Return whether clients reach the server through a proxy."""
+    return (is_replicated(spec) or spec.proxy.every_node) and spec.proxy.image is not None
+
+
+def proxy_name(spec: Spec) -> str:
+    """Return the name of the proxy's objects."""
+    return f"{spec.name}-proxy"
+
+
+def proxy_selector(spec: Spec) -> dict[str, str]:
+    """Return the labels of the proxy's pods, which no selector of the servers matches."""
+    return selector_of(proxy_name(spec))
+
+
+RESTORING = "restore"
+"""Name of the init container that restores an empty volume from the archive."""
+
+
+def pod_numbers(spec: Spec) -> range:
+    """Return the numbers of the deployment's pods."""
+    return range(SERVERS if is_replicated(spec) else 1)
+
+
+def pod_name(spec: Spec, number: int = 0) -> str:
+    """Return the name of a pod, and of its own Service if it has one."""
+    return f"{spec.name}-{number}"
+
+
+def pod_selector(spec: Spec, number: int = 0) -> dict[str, str]:
+    """Return the labels that select one of the deployment's pods."""
+    return selector(spec) | pod_name_selector(spec, number)
+
+
+def pod_name_selector(spec: Spec, number: int = 0) -> dict[str, str]:
+    """Return the label that any StatefulSet gives its pod, also one that Sturdis did not write."""
+    return {"statefulset.kubernetes.io/pod-name": pod_name(spec, number)}
+
+
+def claim_name(spec: Spec, number: int = 0) -> str:
+    """Return the name of a pod's claim; Kubernetes derives that of a new one from the pod's."""
+    return spec.storage.existing_claim or f"data-{pod_name(spec, number)}"
+
+
+def master_name(spec: Spec) -> str:
+    """Return the Sentinel master name, which is unique in the cluster."""
+    return f"{spec.namespace}.{spec.name}"
+
+
+def secret_name(spec: Spec) -> str:
+    """Return the name of the Secret that a deployment gets if its spec names none."""
+    return f"{spec.name}-passwords"
+
+
+def proof_name(spec: Spec) -> str:
+    """Return the name of the CronJob that runs the archive's daily test restore."""
+    return f"{spec.name}-proof"
+
+
+def client_label(spec: Spec) -> dict[str, str]:
+    """Return the label of pods that the NetworkPolicy admits."""
+    return {f"{spec.name}-client": "true"}

@@ -1,0 +1,532 @@
+"""The ServiceMonitor and the alerts for Prometheus."""
+
+from collections.abc import Iterator
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.model import manifests
+from sturdis.model import spec as specs
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, plain, pod_scripts
+from sturdis.model.render.sentinel_conf import QUORUM
+from sturdis.model.spec import Spec
+from sturdis.text import units
+
+
+def metric(spec: Spec, metric: str, matchers: str = "") -> str:
+    """Return the PromQL selector for a metric of the deployment's exporter.
+
+    `matchers` are additional ones, such as `err="OOM"`.
+    """
+    deployment = f'namespace="{spec.namespace}",job="{spec.name}"'
+    return f"{metric}{{{deployment}{f',{matchers}' if matchers else ''}}}"
+
+
+def of_volume(spec: Spec, metric: str) -> str:
+    """Return the PromQL selector for a kubelet's metric of the deployment's volume."""
+    claims = "|".join(metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec))
+    equals = "=~" if metadata.is_replicated(spec) else "="
+    return f'{metric}{{namespace="{spec.namespace}",persistentvolumeclaim{equals}"{claims}"}}'
+
+
+def stored_offset(spec: Spec) -> str:
+    """Return the selector for the archiver's offset. It is the replica that announces port 0."""
+    return metric(spec, "redis_connected_slave_offset_bytes", 'slave_port="0"')
+
+
+def waiting_jobs(spec: Spec) -> str:
+    """Return the query for the waiting jobs by queue, as `queue_script` counts them.
+
+    The queue's name comes from a label, so that no name is ever part of a query.
+    """
+    counted = metric(spec, "redis_script_values", f'filename!~".*{pod_scripts.EVERY_QUEUE}"')
+    named = f'label_replace({counted}, "queue", "$1", "key", "(?s)(.*)")'
+    return f"max by (namespace, job, queue) ({named})"
+
+
+def needing_attention(spec: Spec, kind: str) -> str:
+    """Return the query for jobs of one kind by queue, as `every_queue_script` counts them."""
+    counted = metric(
+        spec,
+        "redis_script_values",
+        f'filename=~".*{pod_scripts.EVERY_QUEUE}",key=~"(?s){kind} .*"',
+    )
+    named = f'label_replace({counted}, "queue", "$1", "key", "(?s){kind} (.*)")'
+    return f"max by (namespace, job, queue) ({named})"
+
+
+RUNBOOKS = "docs/operations.md"
+"""Document with a section for each alert."""
+
+
+def runbook(alert: str, document: str) -> str:
+    """Return the link to an alert's section in the runbook document."""
+    return f"{document}#{alert.lower()}"
+
+
+WINDOW = "10m"
+"""PromQL range for counters: long enough that the alert for a single burst is noticed."""
+
+RESTARTS, RESTART_WINDOW = 3, "30m"
+"""More restarts than this within the window count as a crash loop. With the kubelet's backoff of up
+to 5 minutes, a loop restarts about ten times, and planned work once or twice."""
+
+ARCHIVED_WINDOW = "1d"
+"""How long the alert keeps firing after an archiver that is not in the spec has disconnected."""
+
+UNPROVEN_DAYS = 2
+"""Days without a successful test restore before the alert fires; one failed night is tolerated."""
+
+FREE_PERCENT = 20
+"""Free space below which RedisVolumeFilling fires, in per cent. The smallest allowed volume, 3
+times maxmemory, reaches it during a rewrite at full memory."""
+
+
+class Alert(Struct, frozen=True):
+    """A Prometheus alerting rule."""
+
+    name: str
+    expr: str
+    minutes: int
+    """Minutes for which `expr` must hold; 0 fires at once."""
+    severity: Literal["critical", "warning"]
+    summary: str
+    description: str
+
+    def rule(self, runbooks: str | None = None) -> Manifest:
+        """Return the alert as a rule for Prometheus.
+
+        Args:
+            runbooks: URL of the runbook document; None names its path in the repository.
+        """
+        link = {"runbook_url" if runbooks else "runbook": runbook(self.name, runbooks or RUNBOOKS)}
+        return {
+            "alert": self.name,
+            "expr": self.expr,
+            **({"for": f"{self.minutes}m"} if self.minutes else {}),
+            "labels": {"severity": self.severity},
+            "annotations": {
+                "summary": self.summary,
+                "description": self.description,
+                **link,
+            },
+        }
+
+
+def prometheus_rule(spec: Spec) -> Manifest:
+    """Return the PrometheusRule with all alerts of the deployment."""
+    rules = [alert.rule(spec.monitoring.runbook_url) for alert in alerts(spec)]
+    group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
+    return manifests.PROMETHEUS_RULE.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"groups": [group]},
+    )
+
+
+def alerts(spec: Spec) -> Iterator[Alert]:
+    """Yield the alerts of the deployment; RedisQueueDepthHigh only if the spec names queues."""
+    for alert in _all_alerts(spec):
+        if alert.name in plain.ALERTS or not metadata.is_plain(spec):
+            yield alert
+
+
+def _all_alerts(spec: Spec) -> Iterator[Alert]:
+    where = f"{spec.namespace}/{spec.name}"
+    yield from (_sentinel_availability if metadata.is_replicated(spec) else _single_availability)(
+        spec, where
+    )
+    yield _restart_loop(spec, where)
+    yield from _connections(spec, where)
+    yield from _append_only_file(spec, where)
+    yield from _memory(spec, where)
+    yield from _refusals(spec, where)
+    yield _volume(spec, where)
+    yield _archive(spec, where)
+    if spec.archive.store and spec.archive.prove:
+        yield _unproven(spec, where)
+    yield from _every_queue(spec, where)
+    yield from _stopped_work(spec, where)
+    yield from _uncounted_queues(spec, where)
+    if spec.monitoring.queues:
+        yield _named_queues(spec, where)
+
+
+def _single_availability(spec: Spec, where: str) -> Iterator[Alert]:
+    up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
+    yield Alert(
+        # Without `instance`, so that the alert continues when the pod of a silent server vanishes.
+        "RedisDown",
+        f"max by (namespace, job) ({up} == 0 or {loading} == 1) or absent({up})",
+        5,
+        "critical",
+        f"{where} is down, or its exporter is",
+        "For 5 minutes the server has not answered, or has been loading its data. No jobs are "
+        "added or processed, unless only the exporter is down.",
+    )
+
+
+def _sentinel_availability(spec: Spec, where: str) -> Iterator[Alert]:
+    """Yield the alerts for a missing master, a missing replica, and a quorum on one node."""
+    master = metric(spec, "redis_instance_info", 'role="master"')
+    yield Alert(
+        "RedisDown",
+        f"max by (namespace, job) (absent({master}))",
+        1,
+        "critical",
+        f"{where} has no master",
+        "For a minute no server has been master, and the sentinels have not promoted one. No jobs "
+        "are added or processed, unless only the exporters are down.",
+    )
+    replicas, others = metric(spec, "redis_connected_slaves"), metadata.SERVERS - 1
+    yield Alert(
+        "RedisReplicaMissing",
+        f"max by (namespace, job) ({replicas}) < {others}",
+        10,
+        "warning",
+        f"{where} lacks a replica",
+        f"Replicas: {{{{ $value }}}} of {others}. Without any, the master refuses new jobs, and "
+        "nobody replaces it when it fails.",
+    )
+    placed = metric(spec, "redis_up", 'node!=""')
+    yield Alert(
+        "RedisQuorumOnOneNode",
+        f"count by (namespace, job, node) ({placed}) >= {QUORUM}",
+        30,
+        "warning",
+        f"most servers of {where} run on one node",
+        "Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
+        f"{metadata.SERVERS}. If that node is lost, no server accepts writes.",
+    )
+
+
+def _restart_loop(spec: Spec, where: str) -> Alert:
+    runs = f"last_over_time({metric(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
+    labels = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
+    return Alert(
+        "RedisRestartLoop",
+        f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
+        0,
+        "critical",
+        f"{where} keeps restarting",
+        f"Runs of the server within {RESTART_WINDOW}: {{{{ $value }}}}. "
+        "The cause will not go away by itself.",
+    )
+
+
+def _connections(spec: Spec, where: str) -> Iterator[Alert]:
+    threshold = spec.monitoring.thresholds.connections
+    yield Alert(
+        "RedisConnectionsHigh",
+        f"{metric(spec, 'redis_connected_clients')} > {threshold}",
+        5,
+        "warning",
+        f"{where} has more than {threshold} connections",
+        "Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
+        "growing is a leak.",
+    )
+    yield Alert(
+        "RedisConnectionsRejected",
+        _rises(metric(spec, "redis_rejected_connections_total")),
+        0,
+        "warning",
+        f"{where} rejects connections",
+        "Connections rejected because of maxclients: about {{ $value | humanize }} within "
+        f"{WINDOW}. Rejected workers process no jobs.",
+    )
+
+
+def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
+    yield Alert(
+        "RedisAofDisabled",
+        f"{metric(spec, 'redis_aof_enabled')} == 0",
+        1,
+        "critical",
+        f"the append-only file of {where} is off",
+        "Somebody switched appendonly off: a restart loses every write since.",
+    )
+    yield Alert(
+        "RedisAofWriteFailing",
+        f"{metric(spec, 'redis_aof_last_write_status')} == 0",
+        1,
+        "critical",
+        f"{where} cannot write its append-only file and refuses writes (MISCONF)",
+        "The last write or fsync failed. The only complete copy of the data is in the server's "
+        "memory: do not restart it until the runbook says so.",
+    )
+    yield Alert(
+        "RedisAofRewriteFailing",
+        f"{metric(spec, 'redis_aof_last_bgrewrite_status')} == 0",
+        5,
+        "warning",
+        f"{where} cannot rewrite its append-only file",
+        "The last rewrite failed. The file grows until one succeeds or the volume is full.",
+    )
+    yield Alert(
+        "RedisAofFsyncDelayed",
+        _rises(metric(spec, "redis_aof_delayed_fsync")),
+        0,
+        "warning",
+        f"{where} is waiting for its disk",
+        "Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
+        f"{WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
+    )
+
+
+def _memory(spec: Spec, where: str) -> Iterator[Alert]:
+    used, limit = (metric(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
+    percent = spec.monitoring.thresholds.memory_percent
+    yield Alert(
+        # Division by a limit of 0 is +Inf, which is above any threshold.
+        "RedisMemoryHigh",
+        f"{used} / ({limit} > 0) > {percent / 100}",
+        5,
+        "warning",
+        f"{where} uses more than {percent} % of maxmemory",
+        "Used: {{ $value | humanizePercentage }} of maxmemory, which is "
+        f"{units.human_bytes(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
+        "refused.",
+    )
+    yield Alert(
+        "RedisMaxmemoryUnset",
+        f"{limit} == 0",
+        5,
+        "warning",
+        f"{where} has no maxmemory",
+        "The server can grow until it reaches the memory limit, where the kernel kills it.",
+    )
+    yield Alert(
+        "RedisKeysEvicted",
+        _rises(metric(spec, "redis_evicted_keys_total")),
+        0,
+        "critical",
+        f"{where} deletes keys to stay below maxmemory",
+        "Keys evicted: about {{ $value | humanize }} within "
+        f"{WINDOW}. Jobs may be among "
+        "them: maxmemory-policy is no longer noeviction.",
+    )
+
+
+def _refusals(spec: Spec, where: str) -> Iterator[Alert]:
+    yield Alert(
+        "RedisOutOfMemoryErrors",
+        _appears(metric(spec, "redis_errors_total", 'err="OOM"')),
+        0,
+        "critical",
+        f"{where} refuses writes: it is at maxmemory",
+        "OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
+    )
+    if metadata.is_replicated(spec):  # after each failover clients briefly write to a replica
+        return
+    yield Alert(
+        "RedisReadOnlyErrors",
+        _appears(metric(spec, "redis_errors_total", 'err="READONLY"')),
+        0,
+        "critical",
+        f"{where} refuses writes: it is a replica",
+        "READONLY errors: about {{ $value | humanize }}. Somebody made it follow another server.",
+    )
+
+
+def _volume(spec: Spec, where: str) -> Alert:
+    claim = metadata.claim_name(spec)
+    if metadata.is_replicated(spec):
+        claim = "{{ $labels.persistentvolumeclaim }}"
+    free, size = (
+        of_volume(spec, f"kubelet_volume_stats_{item}_bytes") for item in ("available", "capacity")
+    )
+    return Alert(
+        "RedisVolumeFilling",
+        f"{free} / {size} < {FREE_PERCENT / 100}",
+        5,
+        "warning",
+        f"the volume of {where} has less than {FREE_PERCENT} % free",
+        "Free: {{ $value | humanizePercentage }} of the claim "
+        f"{claim}. When it is full, writes are refused.",
+    )
+
+
+def _archive(spec: Spec, where: str) -> Alert:
+    """Return the alert for an archiver that lags or is gone.
+
+    An archiver is expected if the spec has `archive.store`, or if one was connected recently.
+    """
+    stored = stored_offset(spec)
+    written = f"{metric(spec, 'redis_master_repl_offset')} offset 1m"
+    now, before = (f"max by (namespace, job) ({offset})" for offset in (stored, written))
+    expected = (
+        f"max by (namespace, job) ({metric(spec, 'redis_up')} == 1)"
+        if spec.archive.store
+        else f"max by (namespace, job) (last_over_time({stored}[{ARCHIVED_WINDOW}]))"
+    )
+    return Alert(
+        "RedisArchiveBehind",
+        f"({now} < {before}) or ({expected} unless {now})",
+        3,
+        "warning",
+        f"the archive of {where} does not get what the server writes",
+        "For 3 minutes the archiver has been more than a minute behind, or gone. What was written "
+        "since is only on the server.",
+    )
+
+
+def unproven_seconds(spec: Spec) -> str:
+    """Return PromQL for the age of the last successful test restore; needs kube-state-metrics."""
+    matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
+    proven = f"kube_cronjob_status_last_successful_time{matchers}"
+    return f"time() - max by (namespace, cronjob) ({proven} or kube_cronjob_created{matchers})"
+
+
+def _unproven(spec: Spec, where: str) -> Alert:
+    return Alert(
+        "RedisArchiveUnproven",
+        f"{unproven_seconds(spec)} > {UNPROVEN_DAYS * 86_400}",
+        5,
+        "warning",
+        f"no restore of {where} has been proven for {UNPROVEN_DAYS} days",
+        "Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
+        "not known.",
+    )
+
+
+def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
+    yield Alert(
+        "RedisQueueNotServed",
+        f"{needing_attention(spec, 'untaken')} > 0",
+        5,
+        "critical",
+        f"jobs are waiting in a queue of {where}, and nobody takes them",
+        "Jobs waiting in {{ $labels.queue }}: {{ $value }}. For 5 minutes no job of the queue was "
+        "active: its workers are gone, or run without fetching.",
+    )
+    yield Alert(
+        "RedisQueueBehind",
+        f"{needing_attention(spec, 'waiting')} > 0",
+        60,
+        "warning",
+        f"jobs have been waiting in a queue of {where} for an hour",
+        "Jobs waiting in {{ $labels.queue }}: {{ $value }}. The queue was never empty for an hour: "
+        "it is paused, or its workers do not keep up.",
+    )
+    yield Alert(
+        "RedisQueueFailing",
+        f"{needing_attention(spec, 'failing')} > 0",
+        5,
+        "warning",
+        f"most jobs in a queue of {where} fail",
+        "Jobs of {{ $labels.queue }} that failed for good within 10 minutes: {{ $value }}, more "
+        "than were completed.",
+    )
+    yield Alert(
+        "RedisDelayedJobsOverdue",
+        f"{needing_attention(spec, 'overdue')} > 0",
+        5,
+        "warning",
+        f"delayed jobs in a queue of {where} are overdue",
+        "Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
+        "its workers move them on.",
+    )
+
+
+def _stopped_work(spec: Spec, where: str) -> Iterator[Alert]:
+    yield Alert(
+        "RedisFlowParentsStuck",
+        f"{needing_attention(spec, 'stuck')} > 0",
+        5,
+        "warning",
+        f"parents of flows in a queue of {where} will never run",
+        "Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
+        "least {{ $value }}.",
+    )
+    yield Alert(
+        "RedisSchedulerDead",
+        f"{needing_attention(spec, 'dead')} > 0",
+        5,
+        "warning",
+        f"a job scheduler in a queue of {where} has stopped",
+        "Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
+    )
+
+
+def _uncounted_queues(spec: Spec, where: str) -> Iterator[Alert]:
+    unsearched = metric(spec, "redis_script_values", 'key=~"unsearched|left out"')
+    yield Alert(
+        "RedisQueuesNotWatched",
+        f"max by (namespace, job) ({unsearched}) > 0",
+        5,
+        "warning",
+        f"{where} has too many keys or queues to look at all of them",
+        "Not looked at: {{ $value }}. The alerts on every queue may not fire; that on "
+        "monitoring.queues does.",
+    )
+    yield Alert(
+        "RedisQueueDepthUnknown",
+        f"min by (namespace, job) ({metric(spec, 'redis_script_result')}) == 0",
+        5,
+        "warning",
+        f"the jobs of {where} cannot be counted",
+        "A script that counts them fails, so the alerts on queues cannot fire.",
+    )
+
+
+def _named_queues(spec: Spec, where: str) -> Alert:
+    threshold = spec.monitoring.thresholds.waiting_jobs
+    return Alert(
+        "RedisQueueDepthHigh",
+        f"{waiting_jobs(spec)} > {threshold}",
+        5,
+        "warning",
+        f"more than {threshold} jobs are waiting in a queue of {where}",
+        "Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
+        "of a paused queue.",
+    )
+
+
+def _rises(counter: str) -> str:
+    return f"increase({counter}[{WINDOW}]) > 0"
+
+
+def _appears(counter: str) -> str:
+    """Return the query for a counter that rises, or that appears with its first errors.
+
+    `increase` needs two values, and so misses the first burst.
+    """
+    return f"{_rises(counter)} or ({counter} unless {counter} offset {WINDOW}) > 0"
+
+
+INTERVAL = "30s"
+"""Time between two scrapes: half of the shortest wait of an alert."""
+
+PORT = "metrics"
+"""Name of the exporter's port in the headless Service."""
+
+
+def service_monitor(spec: Spec) -> Manifest:
+    """Return the ServiceMonitor. It selects the headless Service, which includes unready pods.
+
+    `job` is the deployment's name and `instance` the pod's, so that series continue when the pod is
+    replaced. Several servers also have the label `node`.
+    """
+    copied = {"instance": "__meta_kubernetes_pod_name"}
+    if metadata.is_replicated(spec):
+        copied["node"] = "__meta_kubernetes_pod_node_name"
+    return manifests.SERVICE_MONITOR.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={
+            "selector": {"matchLabels": metadata.labels(spec, metadata.HEADLESS)},
+            "endpoints": [
+                {
+                    "port": PORT,
+                    "path": "/metrics",
+                    "interval": INTERVAL,
+                    "relabelings": [
+                        {"action": "replace", "targetLabel": "job", "replacement": spec.name},
+                        *(
+                            {"action": "replace", "sourceLabels": [source], "targetLabel": label}
+                            for label, source in copied.items()
+                        ),
+                    ],
+                }
+            ],
+        },
+    )

@@ -1,0 +1,53 @@
+"""Warns when the spec's NetworkPolicy admits fewer pods than the one that it replaces.
+
+Early releases admitted clients of every namespace, and anyone to the metrics; docs/upgrading.md.
+"""
+
+from collections.abc import Iterator
+
+from sturdis.model.render import metadata, network
+from sturdis.model.spec import Spec
+
+
+def narrowing_warnings(spec: Spec, existing: object) -> Iterator[str]:
+    """Yield a warning for each kind of pod that loses access; `existing` may be malformed."""
+    if not spec.access.network_policy:
+        return
+    policy = f"networkpolicy/{spec.name} in {spec.namespace}"
+    if any(_admits_every_namespace(rule) for rule in _rules(existing, "redis")):
+        namespaces = ", ".join(dict.fromkeys((spec.namespace, *spec.access.client_namespaces)))
+        yield (
+            f"{policy} gets narrower: it admitted pods labelled "
+            f"{_selector(metadata.client_label(spec))} from every namespace, and will admit them "
+            f"only from {namespaces}; before you deploy it, list every other namespace with "
+            "clients in access.clientNamespaces of the spec"
+        )
+    if any(not rule.get("from") for rule in _rules(existing, "metrics")):
+        yield (
+            f"{policy} gets narrower: anyone could read the metrics, and only pods labelled "
+            f"{_selector(network.PROMETHEUS)} will; any other scraper needs a NetworkPolicy of "
+            "your own that admits it to the port metrics"
+        )
+
+
+def _rules(policy: object, port: str) -> Iterator[dict[str, object]]:
+    """Yield the ingress rules that name a port."""
+    match policy:
+        case {"spec": {"ingress": list(rules)}}:
+            for rule in rules:
+                match rule:
+                    case {"ports": list(ports)} if port in _values(ports, "port"):
+                        yield rule
+
+
+def _admits_every_namespace(rule: dict[str, object]) -> bool:
+    peers = rule.get("from")
+    return isinstance(peers, list) and {} in _values(peers, "namespaceSelector")
+
+
+def _values(items: list[object], key: str) -> list[object]:
+    return [item.get(key) for item in items if isinstance(item, dict)]
+
+
+def _selector(labels: dict[str, str]) -> str:
+    return ",".join(f"{key}={value}" for key, value in labels.items())

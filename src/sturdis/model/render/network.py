@@ -1,0 +1,185 @@
+"""The namespace, the Services, and the NetworkPolicy."""
+
+from collections.abc import Iterator, Mapping
+
+from sturdis.model import manifests
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, workload
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
+
+
+def namespace(spec: Spec) -> Manifest:
+    """Return the namespace, which enforces Pod Security `restricted`.
+
+    Argo CD never deletes it, since it contains the claim with the data.
+    """
+    level = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+    return manifests.NAMESPACE.manifest(
+        metadata={
+            "name": spec.namespace,
+            "labels": {metadata.MANAGED_BY: metadata.MANAGER, **level, **spec.labels},
+            "annotations": {
+                **spec.annotations,
+                "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+            },
+        },
+    )
+
+
+def service(spec: Spec) -> Manifest:
+    """Return the Service for clients; its address does not change when the pod is replaced.
+
+    It leads to the proxy if there is one. Several servers without one offer only their sentinels.
+    """
+    if not metadata.has_proxy(spec) and not metadata.is_replicated(spec):
+        # By name alone, so that clients also reach the pod of a StatefulSet that is taken over.
+        return _to_pod(spec, metadata.pod_name_selector(spec), spec.name)
+    routing: Manifest = {"selector": metadata.proxy_selector(spec), "ports": client_ports(spec)}
+    if not metadata.has_proxy(spec):
+        routing = {"publishNotReadyAddresses": True, "selector": metadata.selector(spec)}
+        routing["ports"] = [port("sentinel", SENTINEL_PORT)]
+    elif spec.proxy.every_node:
+        routing["internalTrafficPolicy"] = "Local"
+    elif spec.proxy.same_node:
+        routing["trafficDistribution"] = "PreferSameNode"
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"type": "ClusterIP", **routing},
+    )
+
+
+def pod_service(spec: Spec, number: int) -> Manifest:
+    """Return the Service of one pod, for the proxy and for the other servers.
+
+    Its address stays while the pod is replaced, and refuses connections while there is none.
+    """
+    selector = metadata.pod_selector(spec, number)
+    return _to_pod(spec, selector, metadata.pod_name(spec, number), metadata.MEMBER)
+
+
+def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = "") -> Manifest:
+    """Return a Service that leads to one pod, also while that is not ready.
+
+    An exporter that does not start makes the pod unready, and must not cut the clients off. And
+    members of a group must find each other in order to become ready.
+    """
+    # kube-score does not know the pod-name label that the StatefulSet controller adds.
+    ignored = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, name, component=component, annotations=ignored),
+        spec={
+            "type": "ClusterIP",
+            "publishNotReadyAddresses": True,
+            "selector": selector,
+            "ports": client_ports(spec),
+        },
+    )
+
+
+def headless_service(spec: Spec) -> Manifest:
+    """Return the Service for the pod's DNS name and for metrics, also while the pod is unready."""
+    return manifests.SERVICE.manifest(
+        metadata=metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
+        spec={
+            "type": "ClusterIP",
+            "clusterIP": "None",
+            "publishNotReadyAddresses": True,
+            "selector": metadata.selector(spec),
+            "ports": [
+                port("redis", REDIS_PORT),
+                port("metrics", workload.exporter_port(spec)),
+            ],
+        },
+    )
+
+
+NAMESPACE_LABEL = "kubernetes.io/metadata.name"
+"""The label in which Kubernetes stores every namespace's name."""
+
+PROMETHEUS = {"app.kubernetes.io/name": "prometheus"}
+"""The label that the Prometheus operator gives to its pods."""
+
+
+def clients(spec: Spec) -> list[Manifest]:
+    """Return the peers that a NetworkPolicy admits: labelled pods of named namespaces."""
+    labelled = {"podSelector": {"matchLabels": metadata.client_label(spec)}}
+    others = (
+        {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: name}}} | labelled
+        for name in spec.access.client_namespaces
+    )
+    return [labelled, *others]
+
+
+def ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
+    """Return a NetworkPolicy that admits to the pods with these labels only what the rules name."""
+    policy = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"]}
+    ingress = {"ingress": list(rules)} if rules else {}
+    return manifests.NETWORK_POLICY.manifest(metadata=meta, spec=policy | ingress)
+
+
+def network_policy(spec: Spec) -> Manifest:
+    """Return the NetworkPolicy: labelled pods of named namespaces connect, Prometheus scrapes."""
+    admitted = clients(spec)
+    if metadata.is_replicated(spec):
+        admitted.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
+    prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS}}
+    ports = [{"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)]
+    return ingress_policy(
+        metadata.meta(spec, spec.name),
+        metadata.selector(spec),
+        {"from": admitted, "ports": ports},
+        {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
+        *([_from_archive(spec)] if spec.archive.store else []),
+    )
+
+
+def _from_archive(spec: Spec) -> Manifest:
+    """Return the ingress rule that lets the archiver query a server while restoring it."""
+    return {
+        "from": [{"podSelector": {"matchLabels": metadata.client_label(spec)}}],
+        "ports": [{"protocol": "TCP", "port": workload.RESTORE_PORT}],
+    }
+
+
+def access_warnings(spec: Spec) -> Iterator[str]:
+    """Yield a warning if the deployment has no password, or needs a Secret to be created."""
+    if spec.access.password_secret is None and metadata.is_replicated(spec):
+        keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
+        yield (
+            f"{spec.name} needs the Secret {metadata.secret_name(spec)} with the keys {keys}; "
+            f"{sturdis()} apply makes it"
+        )
+    elif spec.access.password_secret is None:
+        reached = "every pod with its client label" if spec.access.network_policy else "every pod"
+        yield (
+            f"{spec.name} has no password: {reached} may read and delete all jobs; "
+            "passwordSecret: NAME below access in the spec closes it"
+        )
+
+
+def lost_node_notice(spec: Spec) -> str:
+    """Return advice on how clients can detect a lost node; empty if the proxies do that."""
+    if metadata.has_proxy(spec) and spec.proxy.every_node:
+        return ""
+    notice = "clients need socketTimeout, or they hang for up to 15 minutes when a node is lost"
+    if spec.proxy.image is not None:
+        notice += f"; on port {REDIS_PORT}, proxy.everyNode: true in the spec also prevents that"
+    return notice
+
+
+def client_ports(spec: Spec) -> list[Manifest]:
+    """Return the ports that clients connect to."""
+    # By number, since the pod of a deployment that is being taken over may not name its port.
+    ports = [port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT}]
+    if spec.access.tls_secret:
+        ports.append(port("redis-tls", TLS_PORT))
+    if metadata.is_replicated(spec):
+        ports.append(port("sentinel", SENTINEL_PORT))
+    return ports
+
+
+def port(name: str, number: int) -> Manifest:
+    """Return a port of a Service that leads to the container's port of the same name."""
+    return {"name": name, "protocol": "TCP", "port": number, "targetPort": name}

@@ -1,0 +1,291 @@
+"""All objects of a deployment, and their names."""
+
+import copy
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, structs
+
+from sturdis.errors import SpecError
+from sturdis.model import manifests
+from sturdis.model.manifests import (
+    CLAIM,
+    CONFIG_MAP,
+    POD,
+    SERVICE_MONITOR,
+    STATEFUL_SET,
+    Manifest,
+    Ref,
+    ref_of,
+)
+from sturdis.model.render import (
+    archive,
+    board,
+    metadata,
+    network,
+    proxy,
+    replication,
+    watch,
+    workload,
+)
+from sturdis.model.render.dashboard import dashboard
+from sturdis.model.render.monitoring import prometheus_rule, service_monitor
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
+from sturdis.model.spec import Spec
+
+if TYPE_CHECKING:
+    from sturdis.model.facts import LiveObject
+
+NOT_OURS = "default"
+"""The namespace that is never rendered, since it always exists and is shared."""
+
+
+def require_single(spec: Spec) -> None:
+    """Refuse a Sentinel deployment, for commands that support only a single server.
+
+    Raises:
+        SpecError: `spec.topology`.
+    """
+    if metadata.is_replicated(spec):
+        raise SpecError(
+            "spec.topology",
+            f"this command cannot work on a deployment with topology: {spec.topology}",
+            why="it knows only one server in a cluster",
+            do="use kubectl for it; apply, verify, doctor, connect and cli know several servers",
+        )
+
+
+def closed(spec: Spec) -> Spec:
+    """Return the spec with the default password Secret if it uses Sentinel and names none.
+
+    Raises:
+        SpecError: `spec.topology`: a setting is incompatible with Sentinel.
+    """
+    replication.require_possible(spec)
+    if not metadata.is_replicated(spec) or spec.access.password_secret:
+        return spec
+    access = structs.replace(spec.access, password_secret=metadata.secret_name(spec))
+    return structs.replace(spec, access=access)
+
+
+def deployment(spec: Spec) -> dict[str, Manifest]:
+    """Return the objects by file name, in the order in which they are applied.
+
+    Raises:
+        SpecError: `spec.topology`.
+    """
+    spec = closed(spec)
+    config = None if metadata.is_plain(spec) else workload.config_map(spec)
+    by_file = {}
+    if spec.namespace != NOT_OURS:
+        by_file["namespace.yaml"] = network.namespace(spec)
+    if config is not None:
+        by_file["configmap.yaml"] = config
+    if metadata.is_replicated(spec) or metadata.has_proxy(spec):
+        by_file |= _behind_the_service(spec)
+    by_file["service.yaml"] = network.service(spec)
+    by_file["service-headless.yaml"] = network.headless_service(spec)
+    if spec.access.network_policy:
+        by_file["networkpolicy.yaml"] = network.network_policy(spec)
+    by_file["statefulset.yaml"] = workload.stateful_set(spec, config)
+    if spec.archive.store:
+        by_file |= archive.objects(spec, spec.archive.store)
+    return by_file | _monitoring(spec)
+
+
+def _monitoring(spec: Spec) -> dict[str, Manifest]:
+    by_file = {}
+    if spec.monitoring.service_monitor:
+        by_file["servicemonitor.yaml"] = service_monitor(spec)
+    if spec.monitoring.rules:
+        by_file["prometheusrule.yaml"] = prometheus_rule(spec)
+    if spec.monitoring.dashboard and not metadata.is_plain(spec):
+        by_file["dashboard.yaml"] = dashboard(spec)
+    if spec.monitoring.board.image:
+        by_file |= board.objects(spec, spec.monitoring.board.image)
+    if spec.monitoring.watch.secret:
+        by_file |= watch.objects(spec)
+    return by_file
+
+
+def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
+    """Return the pods' own Services, and then the proxy, which needs them to start."""
+    by_file = {
+        f"service-{number}.yaml": network.pod_service(spec, number)
+        for number in metadata.pod_numbers(spec)
+    }
+    if metadata.is_replicated(spec):
+        by_file["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
+    return by_file | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
+
+
+def for_helm(manifest: Manifest) -> Manifest:
+    """Return an object as Helm installs it: Helm writes its own name into managed-by.
+
+    The ServiceMonitor finds its Service by that label.
+    """
+    installed = copy.deepcopy(manifest)
+    label_sets = [installed["metadata"]["labels"]]
+    if installed["kind"] == SERVICE_MONITOR.kind:
+        label_sets.append(installed["spec"]["selector"]["matchLabels"])
+    for labels in label_sets:
+        labels[metadata.MANAGED_BY] = "Helm"
+    return installed
+
+
+NAME = "longhorn-replicated"
+"""Name of the rendered StorageClass."""
+
+
+def storage_class() -> Manifest:
+    """Return the StorageClass: three replicas; volumes can grow, and outlive their claims."""
+    return manifests.STORAGE_CLASS.manifest(
+        metadata={"name": NAME},
+        provisioner="driver.longhorn.io",
+        allowVolumeExpansion=True,
+        reclaimPolicy="Retain",
+        volumeBindingMode="Immediate",
+        parameters={
+            "numberOfReplicas": "3",
+            "staleReplicaTimeout": "30",
+            "fsType": "ext4",
+            "dataLocality": "best-effort",
+        },
+    )
+
+
+NAMESPACE = "argocd"
+"""The usual namespace of Argo CD and its Applications."""
+
+
+class Source(Struct, frozen=True):
+    """The Git repository with the rendered tree."""
+
+    repo_url: str
+    folder: str = ""
+    """The tree's folder in the repository; empty: the root."""
+
+
+def application(spec: Spec, source: Source, path: str) -> Manifest:
+    """Return Argo CD's Application. It has no finalizer, so deleting it keeps the deployment.
+
+    Args:
+        spec: The deployment's spec.
+        source: The repository.
+        path: The path to deploy, below the source's folder.
+    """
+    return {
+        "apiVersion": "argoproj.io/v1alpha1",
+        "kind": "Application",
+        "metadata": {
+            "name": spec.name,
+            "namespace": NAMESPACE,
+            "labels": metadata.labels(spec) | spec.labels,
+        },
+        "spec": {
+            "project": spec.gitops.project,
+            "source": {
+                "repoURL": source.repo_url,
+                "targetRevision": spec.gitops.revision,
+                "path": f"{source.folder}/{path}" if source.folder else path,
+            },
+            "destination": {
+                "server": "https://kubernetes.default.svc",
+                "namespace": spec.namespace,
+            },
+            "syncPolicy": {
+                "automated": {"prune": True, "selfHeal": True},
+                "syncOptions": ["ServerSideApply=true"],
+            },
+        },
+    }
+
+
+CONTAINER = "redis"
+"""The server's container in the pod."""
+
+
+class ClusterDeployment(Struct, frozen=True):
+    """The names of a deployment's objects in a cluster, and the rendered objects."""
+
+    pod: Ref
+    container: str
+    claim: Ref
+    config: Ref
+    """The ConfigMap with the start script."""
+    wanted: tuple[Manifest, ...]
+    """All rendered objects."""
+    host: str
+    """The address for clients."""
+
+
+def client_host(spec: Spec) -> str:
+    """Return the address for clients: the DNS name of the Service."""
+    return f"{spec.name}.{spec.namespace}.svc.cluster.local"
+
+
+def pod_hosts(spec: Spec) -> tuple[str, ...]:
+    """Return the DNS names of the per-pod Services."""
+    return tuple(
+        f"{metadata.pod_name(spec, number)}.{spec.namespace}.svc.cluster.local"
+        for number in metadata.pod_numbers(spec)
+    )
+
+
+def client_port(spec: Spec) -> int:
+    """Return the client port on `client_host`: the server's, or with Sentinel the sentinels'."""
+    return SENTINEL_PORT if metadata.is_replicated(spec) else REDIS_PORT
+
+
+def served_port(spec: Spec, service: "LiveObject" = None) -> int:
+    """Return the Service's port for the master if it has one, else its port for the sentinels.
+
+    Args:
+        spec: The deployment's spec.
+        service: The Service in the cluster, if known: earlier releases rendered no proxy.
+    """
+    selector = service["spec"].get("selector") if isinstance(service, dict) else None
+    direct = (metadata.selector, metadata.pod_selector, metadata.pod_name_selector)
+    is_direct = any(selector == select(spec) for select in direct)
+    return REDIS_PORT if metadata.has_proxy(spec) and not is_direct else client_port(spec)
+
+
+def place(spec: Spec, number: int = 0) -> ClusterDeployment:
+    """Return the names and objects of the deployment of `spec`, with one of its pods."""
+    return ClusterDeployment(
+        pod=Ref(POD, metadata.pod_name(spec, number), spec.namespace),
+        container=CONTAINER,
+        claim=Ref(CLAIM, metadata.claim_name(spec, number), spec.namespace),
+        config=Ref(CONFIG_MAP, workload.name(spec), spec.namespace),
+        wanted=tuple(deployment(spec).values()),
+        host=client_host(spec),
+    )
+
+
+def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") -> bool:
+    """Return whether a pod runs the spec's start script, which checks the AOF before each start.
+
+    Args:
+        place: The deployment.
+        pod: Its pod.
+        config: The ConfigMap that is mounted into the pod.
+    """
+    wanted = next((item["data"] for item in place.wanted if ref_of(item) == place.config), None)
+    if wanted is None:  # the plain profile
+        return False
+    live = config.get("data", {}) if isinstance(config, dict) else {}
+    has_same_script = live.get(workload.START) == wanted[workload.START]
+    return bool(has_same_script and runs_rendered_command(place.wanted, pod))
+
+
+def runs_rendered_command(rendered: Iterable[Manifest], pod: Manifest) -> bool:
+    """Return whether a pod's server has the same command as in the rendered StatefulSet."""
+    (stateful_set,) = (item for item in rendered if item["kind"] == STATEFUL_SET.kind)
+    return _server_command(pod) == _server_command(stateful_set["spec"]["template"])
+
+
+def _server_command(pod: Manifest) -> list[str]:
+    for container in pod["spec"]["containers"]:
+        if container["name"] == CONTAINER:
+            return list(container.get("command") or ())
+    return []

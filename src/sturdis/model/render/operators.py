@@ -1,0 +1,523 @@
+"""Renders the deployment as custom resources for third-party operators, with their drawbacks.
+
+docs/decisions/kubernetes.md#resources-for-operators.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+
+from msgspec import Struct
+
+from sturdis.errors import UsageError
+from sturdis.model import liveness, manifests
+from sturdis.model import spec as specs
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, network, workload
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text import units
+from sturdis.text.invocation import sturdis
+
+LONGEST_NAME = 40
+"""Maximum length of the spec's name. Operators append up to 23 characters, and the limit is 63."""
+
+
+class OperatorResources(Struct, frozen=True):
+    """Objects for an operator, and the drawbacks (`costs`) to show before they are applied."""
+
+    costs: tuple[str, ...]
+    objects: tuple[Manifest, ...]
+
+
+def _refuse_unsupported(spec: Spec, form: str) -> None:
+    """Refuse a spec with settings that the operator's resources cannot express.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    problems = {
+        f"the name {spec.name} has more than {LONGEST_NAME} characters": len(spec.name)
+        > LONGEST_NAME,
+        "access.tlsSecret is not supported": spec.access.tls_secret is not None,
+        "storage.existingClaim is not supported": spec.storage.existing_claim is not None,
+        "access.networkPolicy is not supported": spec.access.network_policy,
+    }
+    if reasons := [problem for problem, applies in problems.items() if applies]:
+        raise UsageError(
+            "usage",
+            f"this spec cannot be rendered with --as {form}",
+            why="; ".join(reasons),
+            do=f"{sturdis()} render --as FORM --spec FILE, with a spec without that",
+        )
+
+
+OPERATOR_LABELS = (
+    "app",
+    "role",
+    "redis-role",
+    "redis_setup_type",
+    "app.kubernetes.io/instance",
+    "app.kubernetes.io/part-of",
+    "app.kubernetes.io/version",
+)
+"""Labels reserved for the operators. If the user sets one, redis-operator copies the value into
+its selectors, and dragonfly-operator creates nothing."""
+
+
+def _labels(spec: Spec) -> dict[str, str]:
+    """Return the spec's labels, without those that the operators set."""
+    return {key: value for key, value in spec.labels.items() if key not in OPERATOR_LABELS}
+
+
+def _omissions(spec: Spec) -> Iterator[str]:
+    """Yield a warning for each part of the spec that is not rendered for an operator."""
+    features = {
+        "archive": spec.archive.store,
+        "ServiceMonitor": spec.monitoring.service_monitor,
+        "alerts": spec.monitoring.rules,
+        "dashboard": spec.monitoring.dashboard,
+        "board": spec.monitoring.board.image,
+        "watch": spec.monitoring.watch.secret,
+    }
+    if omitted := [name for name, is_wanted in features.items() if is_wanted]:
+        yield f"not rendered for these servers: {', '.join(omitted)}"
+    if dropped := [key for key in spec.labels if key in OPERATOR_LABELS]:
+        yield f"labels that belong to the operator are left out: {', '.join(dropped)}"
+    if spec.access.open:
+        yield "access.open is ignored: these servers always have a password"
+
+
+def _metadata(spec: Spec, name: str, annotations: Mapping[str, str] | None = None) -> Manifest:
+    """Return the metadata of an object.
+
+    redis-operator copies its labels to the pods. With `metadata.selector` among them, the Service
+    of a deployment in the same namespace would send its clients there.
+    """
+    labels = {"app.kubernetes.io/part-of": spec.name, metadata.MANAGED_BY: metadata.MANAGER}
+    fields = {"name": name, "namespace": spec.namespace, "labels": labels | _labels(spec)}
+    all_annotations = {**spec.annotations, **(annotations or {})}
+    return fields | ({"annotations": all_annotations} if all_annotations else {})
+
+
+def _secret(spec: Spec) -> str:
+    """Return the name of the Secret with the password, which these deployments always have."""
+    return spec.access.password_secret or f"{spec.name}-auth"
+
+
+def _claim(spec: Spec) -> Manifest:
+    class_name = specs.storage_class(spec)
+    return {
+        "accessModes": ["ReadWriteOnce"],
+        **({"storageClassName": class_name} if class_name else {}),
+        "resources": {"requests": {"storage": units.canonical_bytes(specs.storage_size(spec))}},
+    }
+
+
+def _resources(spec: Spec) -> Manifest:
+    memory = units.canonical_bytes(specs.memory_limit(spec))
+    cpu = f"{specs.millicores(spec.pod.cpu)}m"
+    limits = {**workload.cpu_limit(spec, spec.pod.cpu_limit), "memory": memory}
+    return {"requests": {"cpu": cpu, "memory": memory}, "limits": limits}
+
+
+def _unprivileged() -> Manifest:
+    """Return a container's security context; writable, since the images edit their files."""
+    return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+REDIS_OPERATOR = "redis.redis.opstreelabs.in/v1beta2"
+SERVER_IMAGE = "quay.io/opstree/redis:v7.0.15"
+SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
+"""The operator's own images: others start without its configuration, and so without a password and
+without an append-only file."""
+
+MEMBERS = 3
+"""Number of servers, and also of Sentinels."""
+
+LAG_SECONDS = 10
+"""Longest time for which a master that has lost its replicas takes writes."""
+
+CONFIG_KEY = "redis-additional.conf"
+"""The ConfigMap key from which the operator reads additional Redis settings."""
+
+OPERATOR_USER = 1000
+"""The user of the operator's images, who owns their configuration files."""
+
+DOWN_SECONDS = 5
+FAILOVER_SECONDS = 10
+"""How long Sentinels wait for a silent master, and for a failover."""
+
+JOIN_SECONDS = 60
+"""How long a new pod must be ready before an update replaces the next.
+
+It starts as a master of its own. The operator links it within 30 s; within 15 s more it has its
+data or is unready again, which restarts this time; Sentinels learn of it within 10 s more.
+"""
+
+_LOGIN = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
+"""The only variable with the password that redis-operator 0.25 and 0.26 set."""
+
+ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
+"""Liveness probe that accepts any reply, also LOADING and NOAUTH. The operator's own probe keeps
+killing a server that needs more than 30 s to load."""
+
+READY = _LOGIN + (
+    '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] || exit 1; '
+    "set -- $(redis-cli -h 127.0.0.1 role); "
+    'case "$1 $4" in master*|"slave connected") exit 0;; slave*) ;; *) exit 1;; esac; '
+    '[ "$(timeout 2 redis-cli -h "$2" -p "$3" role | head -n 1)" != master ]'
+)
+"""Readiness probe of a server. A replica is unready until it has synced, which pauses a rollout.
+
+A replica whose master is gone counts as ready. An unready pod would keep redis-operator 0.26 from
+repairing replication, and the StatefulSet from recreating pods with higher ordinals.
+"""
+
+SENTINEL_READY = _LOGIN + (
+    'set -- $(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" '
+    'sentinel get-master-addr-by-name "$MASTER_GROUP_NAME"); '
+    '[ "$2" = "$PORT" ] && [ "$1" != 0.0.0.0 ]'
+)
+"""Readiness probe of a Sentinel, which holds back clients and rollouts until it knows the master.
+
+A new Sentinel reports 0.0.0.0 until the operator configures it. The operator does that only while
+all servers are ready.
+"""
+
+SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
+"""Liveness probe of a Sentinel. The operator's own waits for only 1 s, and has the password on its
+command line."""
+
+RESUME_KEY = "resume-sentinel.sh"
+RESUME = """\
+# The image's entry script appends to sentinel.conf, which outlives the container. With its master
+# listed twice a Sentinel never starts again, so a restarted one skips that script.
+if [ $$ = 1 ] && grep -qs '^sentinel monitor ' /etc/redis/sentinel.conf; then
+  exec redis-sentinel /etc/redis/sentinel.conf
+fi
+"""
+"""Read by bash before the entry script, as BASH_ENV: the resource cannot set a command."""
+
+CONFIG_FOLDER = "/etc/redis/external.conf.d"
+"""Where the operator mounts the ConfigMap."""
+
+
+def additional_config(spec: Spec) -> str:
+    """Return the Redis settings that BullMQ needs on top of the operator's defaults."""
+    return "\n".join(
+        (
+            f"maxmemory {specs.maxmemory(spec)}",
+            "maxmemory-policy noeviction",
+            "appendonly yes",
+            f"appendfsync {spec.persistence.fsync}",
+            'save ""',
+            "min-replicas-to-write 1",
+            f"min-replicas-max-lag {LAG_SECONDS}",
+            "",
+        )
+    )
+
+
+def redis_operator(spec: Spec) -> OperatorResources:
+    """Return a RedisReplication and a RedisSentinel for the operator of OT-CONTAINER-KIT.
+
+    Raises:
+        UsageError: `usage`: the spec has something that the operator does not support.
+    """
+    _refuse_unsupported(spec, "operator")
+    name = f"{spec.name}-replication"
+    config = manifests.CONFIG_MAP.manifest(
+        metadata=_metadata(spec, f"{name}-config"),
+        data={CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
+    )
+    return OperatorResources(
+        costs=_operator_costs(spec),
+        objects=(config, _replication(spec, name, config), _sentinel(spec, name, config)),
+    )
+
+
+def _operator_costs(spec: Spec) -> tuple[str, ...]:
+    sentinels = f"{spec.name}-sentinel.{spec.namespace}.svc.cluster.local"
+    return (
+        (
+            "needs redis-operator 0.25 or newer: after a fail-over, older ones may leave no "
+            "master. Prefer 0.26: 0.25 may link a new pod only after an update has moved on"
+        ),
+        f"it runs {SERVER_IMAGE}, which cannot read the data of Redis 8 or Valkey 9",
+        (
+            f"a fail-over loses what no replica has: up to {LAG_SECONDS} s of jobs if the "
+            "master was cut off. Without any replica, all writes are refused"
+        ),
+        (
+            "pods start one by one: the first start, and one after all three were deleted, "
+            "take about 5 minutes without service. A change restarts the master too"
+        ),
+        (
+            "without a fail-over by Sentinel, the operator picks the master whatever data it "
+            "has, and the other two copy it: after an empty one, all jobs are lost"
+        ),
+        (
+            f"clients must ask Sentinel: sentinels: [{{host: '{sentinels}', port: 26379}}], "
+            f"name: '{spec.name}', and sentinelPassword as the password"
+        ),
+        *_omissions(spec),
+        (
+            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist "
+            "first, without spaces or quotes in the password"
+        ),
+    )
+
+
+def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
+    # The operator copies annotations to the pods, so changed settings replace them.
+    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+    return {
+        "apiVersion": REDIS_OPERATOR,
+        "kind": "RedisReplication",
+        "metadata": _metadata(spec, name, digest),
+        "spec": {
+            "clusterSize": MEMBERS,
+            "kubernetesConfig": _kubernetes_config(spec, SERVER_IMAGE, _resources(spec))
+            | {
+                "persistentVolumeClaimRetentionPolicy": {
+                    "whenDeleted": "Retain",
+                    "whenScaled": "Retain",
+                },
+                # With OnDelete, currentRevision never advances, and the operator waits for that.
+                # Pods stay OrderedReady: older Kubernetes ignores minReadySeconds with Parallel.
+                "updateStrategy": {"type": "RollingUpdate"},
+                "minReadySeconds": JOIN_SECONDS,
+            },
+            "redisConfig": {"additionalRedisConfig": config["metadata"]["name"]},
+            "storage": {
+                "keepAfterDelete": True,
+                "volumeClaimTemplate": {"spec": _claim(spec)},
+            },
+            "redisExporter": _exporter(spec),
+            "livenessProbe": _probe(ALIVE, liveness.SILENT_PROBES),
+            # Sentinel goes first: redis-operator 0.26 makes the replicas of a lost master copy its
+            # successor pod as soon as that is ready, even if its volume is empty.
+            "readinessProbe": _probe(READY, 3)
+            | {"initialDelaySeconds": DOWN_SECONDS + FAILOVER_SECONDS},
+            "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
+            **_pod_settings(spec, name),
+        },
+    }
+
+
+def _exporter(spec: Spec) -> Manifest:
+    """Return the exporter. It keeps port 9121: the operator changes only that of its Services."""
+    limits = workload.cpu_limit(spec, workload.EXPORTER_CPU_LIMIT)
+    return {
+        "enabled": True,
+        "image": spec.monitoring.exporter.image,
+        # /scrape?target= would send the password to whoever asks
+        "env": [
+            {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
+            {"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"},
+        ],
+        "resources": {
+            "requests": {"cpu": workload.EXPORTER_CPU, "memory": workload.EXPORTER_MEMORY},
+            "limits": {**limits, "memory": workload.EXPORTER_LIMIT},
+        },
+        "securityContext": workload.confined(),
+    }
+
+
+def _sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
+    resources = {
+        "requests": {"cpu": "50m", "memory": "64Mi"},
+        "limits": {**workload.cpu_limit(spec, "500m"), "memory": "128Mi"},
+    }
+    return {
+        "apiVersion": REDIS_OPERATOR,
+        "kind": "RedisSentinel",
+        "metadata": _metadata(spec, spec.name),
+        "spec": {
+            "clusterSize": MEMBERS,
+            "kubernetesConfig": _kubernetes_config(spec, SENTINEL_IMAGE, resources),
+            "redisSentinelConfig": {
+                "redisReplicationName": replication,
+                "redisReplicationPassword": {
+                    "secretKeyRef": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
+                },
+                "additionalSentinelConfig": config["metadata"]["name"],
+                # `myMaster`, the default, would be that of every other deployment too
+                "masterGroupName": spec.name,
+                "redisPort": str(REDIS_PORT),
+                "quorum": str(MEMBERS // 2 + 1),
+                "parallelSyncs": "1",
+                "downAfterMilliseconds": str(DOWN_SECONDS * 1000),
+                "failoverTimeout": str(FAILOVER_SECONDS * 1000),
+                # With hostnames enabled, Sentinels announce 0.0.0.0
+                "resolveHostnames": "no",
+                "announceHostnames": "no",
+            },
+            "env": [{"name": "BASH_ENV", "value": f"{CONFIG_FOLDER}/{RESUME_KEY}"}],
+            "livenessProbe": _probe(SENTINEL_ALIVE, liveness.SILENT_PROBES),
+            "readinessProbe": _probe(SENTINEL_READY, 3),
+            **_pod_settings(spec, f"{spec.name}-sentinel"),
+        },
+    }
+
+
+def _kubernetes_config(spec: Spec, image: str, resources: Manifest) -> Manifest:
+    secrets = workload.placement(spec.pod).get("imagePullSecrets")
+    return {
+        "image": image,
+        "imagePullPolicy": "IfNotPresent",
+        **({"imagePullSecrets": secrets} if secrets else {}),
+        "redisSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY},
+        "resources": resources,
+    }
+
+
+def _pod_settings(spec: Spec, app: str) -> Manifest:
+    """Return the scheduling and security settings of the pods with the label `app`."""
+    placement = workload.placement(spec.pod)
+    placement.pop("imagePullSecrets", None)  # part of kubernetesConfig
+    return placement | {
+        "pdb": {"enabled": True, "maxUnavailable": 1},
+        "affinity": metadata.anti_affinity((100, {"app": app})) | spec.pod.affinity,
+        "podSecurityContext": workload.run_as(OPERATOR_USER, owns_volume=True),
+        "securityContext": _unprivileged(),
+    }
+
+
+def _probe(script: str, failures: int) -> Manifest:
+    seconds = round(liveness.PROBE_SECONDS)
+    return {
+        "exec": {"command": ["sh", "-c", script]},
+        "periodSeconds": seconds,
+        "timeoutSeconds": seconds,
+        "failureThreshold": failures,
+    }
+
+
+DRAGONFLY_IMAGE = "docker.dragonflydb.io/dragonflydb/dragonfly:v1.40.1"
+"""The release that was measured: docs/move-or-scale.md#alternatives."""
+
+LEAST_MEMORY = 256 * 2**20
+"""Smallest maxmemory with which a thread of Dragonfly starts."""
+
+DRAGONFLY_USER = 999
+"""The user `dfly` of its image, which starts as root unless the pod names a user."""
+
+ANSWERS = """\
+#!/bin/sh
+# Any reply will do, also LOADING: a server that loads its data must not be killed.
+[ -n "$(redis-cli -h localhost -p "${HEALTHCHECK_PORT:-9999}" ping)" ]
+"""
+
+
+def _refuse_unstartable(spec: Spec, name: str) -> None:
+    """Refuse a Dragonfly that would exit at its start.
+
+    Raises:
+        UsageError: `usage`.
+    """
+    if specs.maxmemory(spec) < LEAST_MEMORY:
+        raise UsageError(
+            "usage",
+            "this spec has too little memory for Dragonfly",
+            why=f"it does not start with a maxmemory below {units.human_bytes(LEAST_MEMORY)}",
+            do="memory: {limit: 512Mi} in the spec, or more",
+        )
+    if name.startswith("dfly-"):
+        raise UsageError(
+            "usage",
+            f"Dragonfly cannot run under the name {spec.name}",
+            why="Kubernetes sets variables DFLY_* for such a Service, and Dragonfly exits on them",
+            do="name: NAME in the spec, with another first word than dfly",
+        )
+
+
+def dragonfly(spec: Spec) -> OperatorResources:
+    """Return the resources for the official Dragonfly operator.
+
+    Raises:
+        UsageError: `usage`: the spec has something that Dragonfly does not support.
+    """
+    _refuse_unsupported(spec, "dragonfly")
+    name = f"{spec.name}-dragonfly"
+    _refuse_unstartable(spec, name)
+    probes = {"name": f"{name}-answers"}
+    return OperatorResources(
+        costs=(
+            (
+                "there is no append-only file: a pod that is killed loses every job since the last "
+                "snapshot, up to a minute of them. So does one that needs more than 30 s to save"
+            ),
+            "it is not faster for BullMQ on 2 cores: 0.6 to 1.4 times the jobs of Redis 7",
+            "with ioredis 6, QueueEvents need `protocol: 2` in their connection",
+            "Redis cannot follow it: the way back is a snapshot, with all writes paused",
+            "rules on redis_up or other metrics of redis_exporter stay silent",
+            (
+                "its admin port, 9999, has no password: where NetworkPolicies are not enforced, "
+                "every pod may read and delete all jobs"
+            ),
+            f"clients connect to {name}.{spec.namespace}.svc.cluster.local:{REDIS_PORT}",
+            *_omissions(spec),
+            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
+        ),
+        objects=(
+            manifests.CONFIG_MAP.manifest(
+                metadata=_metadata(spec, probes["name"]),
+                data={"liveness-check.sh": ANSWERS},
+            ),
+            _client_policy(spec, name),
+            _dragonfly(spec, name, probes),
+        ),
+    )
+
+
+def _client_policy(spec: Spec, name: str) -> Manifest:
+    """Return the NetworkPolicy that admits clients of all namespaces.
+
+    The operator's own admits only its namespace, and must stay: it guards the admin port.
+    """
+    pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
+    rule = {"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}
+    return network.ingress_policy(_metadata(spec, f"{name}-clients"), pods, rule)
+
+
+def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
+    inherited = {"labels": _labels(spec), "annotations": spec.annotations}
+    inherited = {key: value for key, value in inherited.items() if value}
+    return {
+        "apiVersion": "dragonflydb.io/v1alpha1",
+        "kind": "Dragonfly",
+        "metadata": _metadata(spec, name),
+        "spec": {
+            # With more replicas, an empty one may become the master after a restart
+            "replicas": 1,
+            "image": DRAGONFLY_IMAGE,
+            "imagePullPolicy": "IfNotPresent",
+            "args": [
+                # BullMQ's scripts use keys that they do not declare; each then stops all threads
+                "--default_lua_flags=allow-undeclared-keys",
+                "--proactor_threads=1",
+                f"--maxmemory={specs.maxmemory(spec)}",
+                "--cache_mode=false",
+                "--dbfilename=dump",  # the default adds new files until the volume is full
+                "--version_check=false",
+            ],
+            "resources": _resources(spec),
+            "authentication": {
+                "passwordFromSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
+            },
+            "snapshot": {"cron": "* * * * *", "persistentVolumeClaimSpec": _claim(spec)},
+            # The operator also uses this script as startup probe, which then accepts LOADING.
+            "customLivenessProbeConfigMap": dict(probes),
+            "podSecurityContext": workload.run_as(DRAGONFLY_USER, owns_volume=True),
+            "containerSecurityContext": _unprivileged(),
+            **workload.placement(spec.pod),
+            **({"podMetadata": inherited, "ownedObjectsMetadata": inherited} if inherited else {}),
+        },
+    }
+
+
+FORMS: Mapping[str, Callable[[Spec], OperatorResources]] = {
+    "operator": redis_operator,
+    "dragonfly": dragonfly,
+}
+"""The rendering function for each value of `render --as`."""

@@ -1,0 +1,192 @@
+"""The command and probes of `profile: plain`: docs/decisions/kubernetes.md#plain-profile."""
+
+import re
+
+from msgspec import structs
+
+from sturdis.model import liveness
+from sturdis.model.render import redis_conf
+from sturdis.model.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
+from sturdis.model.spec import MAXMEMORY_PERCENT, Spec
+from sturdis.text import units
+
+SETTINGS = {
+    "appendonly": "",
+    "appendfsync": "",
+    "maxmemory-policy": "",
+    "maxmemory": "refuse writes before the kernel kills the server; a rewrite needs the rest",
+    "save": "no snapshots beside the append-only file: a failed one would stop all writes",
+    "dir": "the volume",
+    "protected-mode": "it would refuse other pods while there is no password",
+    "tcp-keepalive": "close the connections of a lost node after two minutes, not ten",
+    "aof-timestamp-enabled": "dates the writes, and stops Redis 6, which would start empty",
+    "tls-port": "clients may encrypt; probes and the exporter stay on 6379",
+    "tls-cert-file": "from the TLS Secret",
+    "tls-key-file": "its private key",
+    "tls-auth-clients": "clients log in by password, not by certificate",
+}
+"""The settings of redis.conf that become arguments, each with its comment in the manifest."""
+
+FIELDS = {
+    "publishNotReadyAddresses: true": "an exporter that is not ready must not cut clients off",
+    "podManagementPolicy: Parallel": "so that a pod that cannot start does not block its repair",
+    "- redis-server": "the script's $0",
+}
+"""Other lines that need a comment."""
+
+ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
+
+SCRIPT_REMOVED = (
+    "profile: plain removes the check for damaged files before each start, and most alerts "
+    "(docs/kubernetes.md#choose-a-profile)"
+)
+
+NO_TOPOLOGY_CHANGE = "profile: plain lacks the start script that makes a change of topology safe"
+CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it serves"
+
+USERS = (
+    # A server that loads a transaction skips what the default user may not run, and no start
+    # script corrects that: docs/decisions/persistence.md#transactions-at-a-restart.
+    structs.replace(APPLICATION, rules=STURDIS.rules),
+    STURDIS,
+    structs.replace(
+        EXPORTER,
+        rules=(
+            "+ping", "+info", "+config|get", "+client|setname", "+slowlog|get", "+slowlog|len",
+            "+latency|latest", "+latency|histogram", "+command|info",
+        ),
+    ),
+)  # fmt: skip
+"""The same users as in the full profile, so that both work with the same Secret."""
+
+
+SOCKET = "/dev/shm/first-load.sock"  # noqa: S108  the container's own, and writable on a full volume
+
+START = """\
+trap exit TERM
+# A server cuts a torn write off its file, but leaves the transaction open until its next load.
+# Later jobs would then be lost, or run twice. So a torn file is first loaded without clients,
+# by a replica without a master, which writes nothing itself.
+for file in %(data)s/appendonlydir/*.incr.aof; do
+  if [ -s "$file" ] && ! %(kind)s-check-aof "$file" >/dev/null; then
+    serve "$@" --port 0 --unixsocket %(socket)s --replicaof 127.0.0.1 0 \\
+      --auto-aof-rewrite-percentage 0%(no_tls)s &
+    until %(kind)s-cli -s %(socket)s ping 2>&1 | grep -q PONG; do
+      kill -0 $! 2>/dev/null && sleep 0.1 || exit 1
+    done
+    kill $!; wait
+  fi
+done
+serve "$@"
+"""
+
+
+def command(spec: Spec, setup: ServerSetup) -> list[str]:
+    """Return the command of the server's container, with its settings."""
+    kind = spec.engine.kind
+    server = f"{kind}-server"
+    lines = {directive.name: directive.line for directive in redis_conf.directives(spec, setup)}
+    settings = [f"--{lines[name]}" for name in SETTINGS if name in lines]
+    script = f'serve() {{ exec {server} "$@"; }}\n'
+    if spec.access.password_secret:
+        script = _with_users(server)
+    no_tls = " --tls-port 0" if setup.certificate else ""
+    script += START % {"kind": kind, "data": setup.folder, "socket": SOCKET, "no_tls": no_tls}
+    return ["sh", "-c", script, server, *settings]
+
+
+def commented(text: str) -> str:
+    """Return YAML with comments that explain its settings and probes."""
+    arguments = {f"- --{name} .*": comment for name, comment in SETTINGS.items() if comment}
+    for line, comment in (arguments | FIELDS).items():
+        text = re.sub(rf"(?m)^ *{line}$", rf"\g<0>  # {comment}", text)
+    if "\nkind: StatefulSet\n" in text:
+        text = _MAXMEMORY.sub(_with_maxmemory_comment, text)
+        text = _PROBE.sub(_with_probe_comments, text)
+    return text
+
+
+_MAXMEMORY = re.compile(r"(?m)^(?P<indent> *)- --maxmemory (?P<bytes>\d+)")
+
+_PROBE = re.compile(
+    r"(?m)^(?P<indent> *)(?P<kind>startup|liveness|readiness)Probe:\n"
+    r"(?P<action>(?:(?P=indent)  .*\n)+?)"
+    r" *periodSeconds: (?P<period>\d+)\n"
+    r" *timeoutSeconds: \d+\n"
+    r" *failureThreshold: (?P<failures>\d+)$"
+)
+
+_PING_COMMENTS = {
+    "startup": (
+        "The client exits with 0 on any reply, so grep checks the reply. LOADING fails.",
+        "MISCONF (a disk error) and BUSY (a long script) pass: a restart could lose data.",
+    ),
+    "liveness": ("Any reply passes, so only a server that hangs is restarted.",),
+    "readiness": ("The same replies pass as at startup.",),
+}
+"""The comment lines above each probe that sends PING."""
+
+
+def _with_maxmemory_comment(argument: re.Match[str]) -> str:
+    size = units.human_bytes(int(argument["bytes"]))
+    comment = f"maxmemory is {size}. By default it is {MAXMEMORY_PERCENT}% of the memory limit."
+    return f"{argument['indent']}# {comment}\n{argument[0]}"
+
+
+def _with_probe_comments(probe: re.Match[str]) -> str:
+    seconds = int(probe["period"]) * int(probe["failures"])
+    megabytes_per_second = liveness.LOAD_BYTES_PER_SECOND // 1_000_000
+    threshold_comment = {
+        "startup": f"{seconds}s to load the data: {liveness.START_MARGIN} x maxmemory at "
+        f"{megabytes_per_second} MB/s, and at least {liveness.START_SECONDS:.0f}s",
+        "liveness": f"restart the container after {seconds}s without a reply",
+        "readiness": f"mark the pod as not ready after {seconds}s",
+    }[probe["kind"]]
+    comments = _PING_COMMENTS[probe["kind"]] if "ping" in probe["action"] else ()
+    above = "".join(f"{probe['indent']}# {comment}\n" for comment in comments)
+    return f"{above}{probe[0]}  # {threshold_comment}"
+
+
+def _with_users(server: str) -> str:
+    """Return the shell function that starts the server, and gives it its users on standard input.
+
+    Digests need no quoting, whatever a password contains.
+    """
+    required = " ".join(f'"${{{user.variable}:?}}"' for user in USERS)
+    lines = {user.name: _user_line(user) for user in USERS}
+    helpers = ""
+    if server == "valkey-server":  # no version of Redis has COMMANDLOG
+        helpers = redis_conf.COMMANDLOG_RULE
+        lines[EXPORTER.name] += f"$(commandlog_rule {server})"
+    users = "".join(f"{line}\n" for line in lines.values())
+    return (
+        "# Passwords go to standard input, where ps does not show them. None may be empty.\n"
+        f": {required}\n"
+        """digest() { printf %s "$1" | sha256sum | cut -c 1-64; }\n"""
+        f"{helpers}"
+        f'serve() {{ exec {server} - "$@" <<EOF\n'
+        f"{users}"
+        "EOF\n}\n"
+    )
+
+
+def _user_line(user: User) -> str:
+    passwords = f'#$(digest "${user.variable}")'
+    if user.previous:
+        passwords += f' ${{{user.previous}:+#$(digest "${user.previous}")}}'
+    return f"user {user.name} on {passwords} {' '.join(user.rules)}"
+
+
+def probe(spec: Spec, what: str) -> list[str]:
+    """Return the command that asks whether the server is `alive` or `ready`.
+
+    The client exits with 0 on any reply, so a server that is loading its data is alive.
+    """
+    cli = f"{spec.engine.kind}-cli"
+    if what == "alive" and spec.access.password_secret:
+        # At maxclients the server hangs up after AUTH. The client then fails, but the server lives.
+        return ["sh", "-c", f"{cli} ping 2>&1 | grep -v 'Could not connect'"]
+    if what == "alive":
+        return [cli, "ping"]
+    replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)
+    return ["sh", "-c", f"{cli} ping | grep -E '{replies}'"]

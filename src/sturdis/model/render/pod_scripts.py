@@ -1,0 +1,475 @@
+"""The scripts in the pod: the start script, the probe, and the count of waiting jobs."""
+
+import functools
+import pkgutil
+import re
+import textwrap
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from msgspec import Struct
+
+from sturdis.errors import FAMILIES, SpecError
+from sturdis.model import liveness, servers
+from sturdis.model.aof import guard, resp, stamp
+from sturdis.model.aof.scan import Tail
+from sturdis.model.render import metadata, redis_conf, sentinel_conf
+from sturdis.model.render.redis_conf import User
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
+from sturdis.model.spec import Spec
+from sturdis.text import units
+
+REFUSALS = (
+    "access.no_password",
+    "data.corrupt",
+    "data.foreign",
+    "data.long_tail",
+    "data.manifest",
+    "data.missing_file",
+    "data.newer_server",
+    "data.not_writable",
+    "data.rdb_only",
+    "data.single_file",
+    "data.torn_earlier",
+    "server.missing",
+    "server.too_old",
+    "server.unknown",
+)
+"""Error codes of the start script, which exits with the status of their family."""
+
+ANNOTATION_BYTES = 1024
+"""Longest AOF annotation line, such as `#TS:`, that servers and redis-check-aof read."""
+
+
+class ScriptPaths(Struct, frozen=True):
+    """The file paths that the scripts use; the defaults are those in a pod."""
+
+    data: str = metadata.DATA_FOLDER
+    conf: str = f"{metadata.CONFIG_FOLDER}/redis.conf"
+    users: str = f"{metadata.RUN_FOLDER}/users.acl"
+    """The ACL file, which is written at each start if there are passwords."""
+    sentinel_users: str = f"{metadata.RUN_FOLDER}/sentinel-users.acl"
+
+
+IN_A_POD = ScriptPaths()
+
+
+_IN_EARLIER_POD = """\
+# During the change to Sentinel, the pod of the single server already sees this script, but lacks
+# the variables of a group. If its container restarts, it must serve alone until it is replaced.
+if [ -z "${ADDRESSES+set}" ]; then
+set -- --min-replicas-to-write 0
+%sfi
+
+"""
+
+
+def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
+    """Return the text of `start.sh`, in POSIX sh.
+
+    It replaces itself with the server; or it prints an error with a code of `REFUSALS` and exits
+    with its status.
+    """
+    head = (
+        "# Written by sturdis; edit the spec, not this file.\n"
+        "# Runs before each start of the server: cuts off what an interrupted write left at the\n"
+        "# end of the append-only file and saves it, or refuses to start:\n"
+        "# docs/decisions/persistence.md#start-script\n"
+        "set -eu\n\n"
+    )
+    values = _values(spec, paths)
+    users = f"{script_part('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
+    parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
+    parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
+    alone = "".join(map(script_part, ("alone.sh", "start.sh")))
+    if metadata.is_replicated(spec):
+        values = chain(values, _sentinel_values(spec, paths))
+        parts.append(_IN_EARLIER_POD % alone)
+        parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
+    else:
+        parts.append(alone)
+    return f"{head}{_assignments(values)}{''.join(parts)}"
+
+
+def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
+    """Return the text of `sentinel.sh`, in POSIX sh, which replaces itself with the sentinel."""
+    values = (
+        ("exit_statuses", _exit_statuses()),
+        ("master_name", metadata.master_name(spec)),
+        ("server_port", str(REDIS_PORT)),
+        ("sentinel_port", str(SENTINEL_PORT)),
+        ("data", paths.data),
+        ("parts", f"{paths.data}/{guard.FOLDER}"),
+        ("conf", paths.conf),
+        ("acl_file", paths.sentinel_users),
+        ("secret", spec.access.password_secret or ""),
+    )
+    users = f"{script_part('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
+    rest = map(script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
+    parts = script_part("refuse.sh"), users, *rest
+    head = "# Written by sturdis; edit the spec, not this file.\nset -eu\n\n"
+    return f"{head}{_assignments(values)}{''.join(parts)}"
+
+
+def _assignments(values: Iterable[tuple[str, str]]) -> str:
+    return "".join(f"{name}={_quoted(value)}\n" for name, value in values)
+
+
+PROOF_SECONDS = 6 * 3600
+"""Time limit of a test restore of the archive."""
+
+
+STORE_SECONDS = 600
+"""How long a restoring server waits for the archiver to list or read the store. Far longer than the
+store's own timeouts, since a slow link would otherwise restart the download for ever."""
+
+
+def archive_name(spec: Spec) -> str:
+    """Return the name of the archiver's Deployment and Service."""
+    return f"{spec.name}-archive"
+
+
+class ArchivePlace(Struct, frozen=True):
+    """The archiver's address, from which a server with an empty volume replicates."""
+
+    host: str
+    port: int
+    restore_port: int
+    """The server's port during the restore, so that clients cannot reach incomplete data."""
+
+
+NEEDED = (
+    "data", "parts", "conf", "acl_file", "secret", "single_file", "snapshot", "oldest_release",
+    "exit_statuses",
+)  # fmt: skip
+"""The shell variables of `start.sh` that `restore.sh` also needs."""
+
+
+def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_POD) -> str:
+    """Return the text of `restore.sh`, in POSIX sh, which ends when the server may start."""
+    with_users = spec.access.password_secret is not None
+    values = [(name, value) for name, value in _values(spec, paths) if name in NEEDED]
+    values += [
+        ("work", f"{paths.data}/restored"),
+        ("archive", archive.host),
+        ("archive_port", str(archive.port)),
+        ("restore_port", str(archive.restore_port)),
+        ("archive_user", redis_conf.STURDIS.name),
+        ("proof_seconds", str(PROOF_SECONDS)),
+        ("store_seconds", str(STORE_SECONDS)),
+        ("server_port", str(REDIS_PORT)),
+        ("sentinel_port", str(SENTINEL_PORT)),
+        ("master_name", metadata.master_name(spec) if metadata.is_replicated(spec) else ""),
+        ("archive_log", f"kubectl -n {spec.namespace} logs deployment/{archive_name(spec)}"),
+    ]
+    users = f"{script_part('access.sh')}{_write_acl()}" if with_users else ""
+    parts = (*map(script_part, ("refuse.sh", "server.sh")), users, script_part("restore.sh"))
+    return (
+        "# Written by sturdis; edit the spec, not this file.\n"
+        "# Runs before start.sh: an empty volume gets back what the archive has:\n"
+        "# docs/decisions/archive.md#a-lost-volume\n"
+        f"set -eu\n\n{_assignments(values)}{''.join(parts)}"
+    )
+
+
+def copy_server_script(folder: str) -> str:
+    """Return the script that makes an image's server runnable in any image, as `folder`/server."""
+    values = (("folder", folder), ("program", f"{folder}/server"))
+    return f"set -eu\n{_assignments(values)}{script_part('copy-server.sh')}"
+
+
+_AWK = re.compile(r"'@(.+\.awk)@'")
+"""Placeholder for an awk program in a script."""
+
+
+@functools.cache
+def script_part(name: str) -> str:
+    """Return a file of `scripts/` without its first paragraph, which is for developers."""
+    text = (pkgutil.get_data("sturdis.model.render.scripts", name) or b"").decode()
+    return _AWK.sub(_quoted_awk, text[text.index("\n\n") + 1 :])
+
+
+def _quoted_awk(placeholder: re.Match[str]) -> str:
+    return f"'{textwrap.indent(script_part(placeholder[1]), '    ').rstrip()}'"
+
+
+def _values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
+    parts = f"{paths.data}/{guard.FOLDER}"
+    secret = spec.access.password_secret
+    yield "data", paths.data
+    yield "parts", parts
+    yield "manifest", f"{parts}/{guard.MANIFEST}"
+    yield "conf", paths.conf
+    yield "acl_file", paths.users if secret else ""
+    if secret:
+        yield "secret", secret
+    yield "single_file", guard.SINGLE_FILE
+    yield "snapshot", guard.SNAPSHOT
+    yield "cut_folder", guard.CUT_FOLDER
+    yield "max_cut", str(guard.MAX_CUT)
+    yield "annotation_bytes", str(ANNOTATION_BYTES)
+    yield "head_bytes", str(servers.HEAD_BYTES)
+    for tail in (Tail.NULS, Tail.OPEN_TRANSACTION, Tail.TORN_COMMAND):
+        yield f"tail_{tail.name.lower()}", tail.value
+    yield "never_written", b"|".join(resp.NEVER_WRITTEN).decode()
+    yield "oldest_release", str(_number(servers.OLDEST[:2]))
+    yield "rdb_of_releases", " ".join(_rdb_of_releases())
+    yield "newest_shared_rdb", str(servers.NEWEST_SHARED_RDB)
+    yield "exit_statuses", _exit_statuses()
+    yield "offline", _offline(spec)
+    yield "repair", "sturdis repair (docs/repair.md, on Kubernetes)"
+
+
+def _sentinel_values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
+    """Yield the additional shell variables of the start script in a Sentinel deployment."""
+    yield "master_name", metadata.master_name(spec)
+    yield "sentinel_port", str(SENTINEL_PORT)
+    yield "patience", str(round(sentinel_conf.PATIENCE))
+    yield "own_conf", f"{paths.data}/redis.conf"
+    yield "received", RECEIVED
+    yield "doctor", "sturdis doctor --context CONTEXT shows what each one holds"
+    yield from _values_of_members(paths.data, paths.users.rpartition("/")[0])
+
+
+def _values_of_members(
+    data: str, run_folder: str, port: int = REDIS_PORT
+) -> Iterator[tuple[str, str]]:
+    """Yield the shell variables that the scripts in `OF_MEMBERS` need."""
+    values = {
+        "data": data,
+        "parts": f"{data}/{guard.FOLDER}",
+        "manifest_name": guard.MANIFEST,
+        "repaired": guard.REPAIRED,
+        "held": f"{data}/held",
+        "held_parts": f"{data}/held/{guard.FOLDER}",
+        "quick_bytes": QUICK_BYTES,
+        "leading": f"{run_folder}/leading",
+        "kept_copies": f"{data}/{guard.KEPT_FOLDER}",
+        "most_kept": guard.MOST_KEPT,
+        "kept_share": guard.KEPT_SHARE,
+        "head_bytes": servers.HEAD_BYTES,
+        "library": stamp.LIBRARY,
+        "library_bytes": stamp.LIBRARY_BYTES,
+        "stamp_prefix": stamp.PREFIX,
+        "server_port": port,
+        "promotable": redis_conf.PROMOTABLE,
+        "chosen_priority": CHOSEN_PRIORITY,
+        "starting": f"{run_folder}/starting",
+        "chosen": f"{run_folder}/chosen",
+    }
+    return ((name, str(value)) for name, value in values.items())
+
+
+OF_MEMBERS = ("position.sh", "kept.sh", "members.sh")
+"""Script files that the start script and the probe share in a Sentinel deployment."""
+
+CHOSEN_PRIORITY = 2
+"""The `replica-priority` of a server that the user has chosen as master."""
+
+QUICK_BYTES = 8 << 20
+"""Bytes at the end of an incremental AOF that a probe searches for the stamp, the record of the
+replication position (`model/aof/stamp`)."""
+
+ABSENT_SECONDS = 5
+"""How long two replicas that could elect a master wait for the third server."""
+
+QUIET_SECONDS = 10
+"""Time after the last write for which a master keeps recording its position in the AOF."""
+
+
+def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
+    """Return a script that prints a pod's role, replication position and old AOFs, a line each.
+
+    With the argument `promote`, it first makes the pod's server the user's choice for master.
+    """
+    parts = map(script_part, ("position.sh", "members.sh", "inspect.sh"))
+    return f"{_assignments(_values_of_members(data, run_folder))}{''.join(parts)}"
+
+
+def _quoted(value: str) -> str:
+    return "'" + value.replace("'", "'\\''") + "'"
+
+
+def _rdb_of_releases() -> Iterator[str]:
+    """Yield product, release and newest RDB version, in the order of the releases."""
+    for product, releases in servers.NEWEST_RDB.items():
+        for release, newest in releases:
+            yield f"{product} {_number(release)} {newest}"
+
+
+def _number(release: tuple[int, ...]) -> int:
+    major, minor = release
+    return major * 1000 + minor
+
+
+def _exit_statuses() -> str:
+    families = sorted({code.partition(".")[0] for code in REFUSALS})
+    return " ".join(f"{family}={FAMILIES[family].exit_status}" for family in families)
+
+
+def _offline(spec: Spec) -> str:
+    count = len(metadata.pod_numbers(spec))
+    claim = metadata.claim_name(spec) if count == 1 else "data-POD"
+    return (
+        f"kubectl -n {spec.namespace} scale statefulset {spec.name} --replicas 0, mount its claim "
+        f"{claim} in a pod of your own, and scale to {count} afterwards"
+    )
+
+
+def _write_acl(users: Iterable[User] = redis_conf.USERS) -> str:
+    helpers, lines = "", ""
+    for user in users:
+        rules = f"'{' '.join(user.rules)}'"
+        if user is redis_conf.EXPORTER:
+            helpers = f"\n{redis_conf.COMMANDLOG_RULE}"
+            rules += '"$(commandlog_rule "$server")"'
+        previous = f' "${{{user.previous}:-}}"' if user.previous else ""
+        lines += f'  add_user {user.name} "${{{user.variable}:-}}" {rules}{previous}\n'
+    return f'{helpers}\nwrite_acl() {{\n  umask 077\n  : > "$acl_file"\n{lines}}}\n'
+
+
+KUBELET_MARGIN = 1
+"""Seconds by which the probe ends before the kubelet's limit, `liveness.PROBE_SECONDS`."""
+
+
+RECEIVED = "received.rdb"
+"""Name of the RDB file that a replica receives in a full sync, in the data folder."""
+
+STARTING = f"{metadata.RUN_FOLDER}/starting"
+"""Marker file that exists while the start script of a Sentinel pod runs, which may include waiting
+for the other pods."""
+
+PING = "\n# A server that hangs"
+"""Text in probe.sh that starts the PING section. The certificate reload is inserted before it."""
+
+JUDGE = "\nfor reply in $ready_replies"
+"""Text in probe.sh that starts the check of the reply. Sentinel's tasks are inserted before it."""
+
+
+def probe_script(
+    port: int = REDIS_PORT,
+    certificate: str = "",
+    run_folder: str = metadata.RUN_FOLDER,
+    *,
+    master_name: str = "",
+    longest_script: int = 0,
+) -> str:
+    """Return the text of `probe.sh alive|ready`, in POSIX sh.
+
+    It prints the server's reply. Exit status: 0: alive or ready; 2: wrong usage; else not.
+
+    Args:
+        port: The server's port without TLS.
+        certificate: Folder of the TLS certificate, which the probe reloads when it changes;
+            empty: none.
+        run_folder: Folder for the probe's state, such as the loaded certificate's digest.
+        master_name: The name by which sentinels know the server's master; empty: there are none.
+            With sentinels, the script takes a port as an optional second argument.
+        longest_script: Seconds for which the sentinels let a master be busy.
+    """
+    script = script_part("probe.sh")
+    assigned = ""
+    if certificate:
+        before, ping, rest = script.partition(PING)
+        script = f"{before}{script_part('certificate.sh')}{ping}{rest}"
+        assigned = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
+    if master_name:
+        before, loop, rest = script.partition(JUDGE)
+        parts = map(script_part, (*OF_MEMBERS, "duties.sh", "replica.sh"))
+        script = f"{before}{''.join(parts)}{loop}{rest}"
+        assigned += _assignments(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
+        assigned += _assignments(_values_of_duties(master_name, run_folder, longest_script))
+    ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
+    return (
+        "# Written by sturdis; edit the spec, not this file.\n"
+        "# Tells the kubelet whether the server is alive or ready; see Sturdis' repository:\n"
+        "# docs/decisions/supervision.md#probes\n"
+        f"port={f'${{2:-{port}}}' if master_name else port}\n"
+        f"seconds={round(liveness.PROBE_SECONDS) - KUBELET_MARGIN}\n"
+        f"ready_replies='{ready}'\n"
+        f"{assigned}{script}"
+    )
+
+
+def _values_of_duties(
+    master_name: str, run_folder: str, longest_script: int
+) -> Iterator[tuple[str, str]]:
+    yield "master_name", master_name
+    yield "sentinel_port", str(SENTINEL_PORT)
+    yield "down_after_ended", str(sentinel_conf.DOWN_AFTER)
+    yield "down_after_busy", str(sentinel_conf.down_after(longest_script))
+    yield "suspended", str(sentinel_conf.SUSPENDED)
+    yield "received", f"{metadata.DATA_FOLDER}/{RECEIVED}"
+    yield "stamped", f"{run_folder}/stamped"
+    yield "library_code", stamp.CODE
+    yield "history_digits", str(stamp.HISTORY_DIGITS)
+    yield "quiet_seconds", str(QUIET_SECONDS)
+    yield "absent_seconds", str(ABSENT_SECONDS)
+
+
+FILE = "queues.lua"
+"""Name of the script that counts jobs; the exporter finds it by REDIS_EXPORTER_SCRIPT."""
+
+EVERY_QUEUE = "every-queue.lua"
+"""Name of the script that finds queues by itself, for the alerts."""
+
+PREFIX = "bull"
+"""BullMQ's default prefix."""
+
+WAITING = {"wait": "LLEN", "prioritized": "ZCARD", "paused": "LLEN"}
+"""Keys of a queue with waiting jobs, and the commands that count them. BullMQ 5 and older use
+`paused` while the queue is paused."""
+
+MOST_BYTES = 512 << 10
+"""Longest script, in bytes: half of a ConfigMap, which is enough for 1000 names of 256 letters."""
+
+_SCRIPT = """\
+#!lua flags=no-writes
+-- Written by sturdis from monitoring.queues; edit the spec, not this file.
+local queues = {%s}
+local parts = {%s}
+local waiting = {}
+for _, queue in ipairs(queues) do
+  local jobs = 0
+  for part, count in pairs(parts) do
+    local length = redis.pcall(count, "%s:" .. queue .. ":" .. part)
+    -- a key of another type does not belong to a queue
+    if type(length) == "number" then jobs = jobs + length end
+  end
+  waiting[#waiting + 1] = queue
+  waiting[#waiting + 1] = tostring(jobs)
+end
+return waiting
+"""
+
+
+def queue_script(spec: Spec) -> str:
+    """Return the Lua script that counts the waiting jobs of `monitoring.queues`.
+
+    Raises:
+        SpecError: The script is too long for a ConfigMap.
+    """
+    queues = "".join(f"\n  {_lua_quoted(queue)}," for queue in spec.monitoring.queues)
+    parts = ", ".join(f'{part} = "{count}"' for part, count in WAITING.items())
+    script = _SCRIPT % (f"{queues}\n" if queues else "", parts, PREFIX)
+    if len(script) > MOST_BYTES:
+        raise SpecError(
+            "spec.invalid",
+            f"monitoring.queues: {len(spec.monitoring.queues)} names are too long",
+            why=f"the script for them has {units.human_bytes(len(script))}, and the maximum is "
+            f"{units.human_bytes(MOST_BYTES)}",
+            do="name fewer queues: only those whose depth should raise an alert",
+        )
+    return script
+
+
+def every_queue_script() -> str:
+    """Return the Lua script that finds all queues, and counts their jobs for the alerts."""
+    return (pkgutil.get_data("sturdis.model.render.scripts", EVERY_QUEUE) or b"").decode()
+
+
+def _lua_quoted(text: str) -> str:
+    """Return a string literal of Lua 5.1, with all but printable ASCII escaped."""
+    plain = {byte for byte in range(0x20, 0x7F) if chr(byte) not in '"\\'}
+    written = (chr(byte) if byte in plain else f"\\{byte:03d}" for byte in text.encode())
+    return f'"{"".join(written)}"'

@@ -1,0 +1,174 @@
+"""HAProxy as a Deployment or DaemonSet in front of the servers: docs/decisions/proxy.md."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from sturdis.model import manifests
+from sturdis.model.manifests import Manifest, Ref
+from sturdis.model.render import companions, haproxy_conf, metadata, network, workload
+from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.spec import Spec
+
+CONTAINER = "haproxy"
+FOLDER, CONF = "/etc/haproxy", "haproxy.cfg"
+
+USER = 65532
+"""A user id that no account on a node is likely to have. The proxy owns no files."""
+
+CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
+
+EVICTION_SECONDS = companions.EVICTION_SECONDS
+
+KUBE_SCORE = (
+    "container-ephemeral-storage-request-and-limit",
+    "container-image-pull-policy",
+    "container-resources",
+    "pod-networkpolicy",
+)
+"""Ignored rules of kube-score, for the same reasons as with the server."""
+
+PRUNED_LAST = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
+"""When `proxy.everyNode` changes, Argo CD removes the old proxies once the new ones are ready."""
+
+name = metadata.proxy_name
+selector = metadata.proxy_selector
+is_wanted = metadata.has_proxy
+
+
+def workload_ref(spec: Spec) -> Ref:
+    """Return the object that runs the proxy's pods."""
+    kind = manifests.DAEMON_SET if spec.proxy.every_node else manifests.DEPLOYMENT
+    return Ref(kind, name(spec), spec.namespace)
+
+
+def objects(spec: Spec) -> dict[str, Manifest]:
+    """Return the proxy's objects by file name, in the order in which they are applied."""
+    config = _object(spec, manifests.CONFIG_MAP, data={CONF: haproxy_conf.haproxy_conf(spec)})
+    by_file = {"proxy-configmap.yaml": config}
+    if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
+        # Not maxUnavailable: Kubernetes cannot compute that while a former DaemonSet has pods,
+        # and Argo CD would then never remove the DaemonSet.
+        needed = spec.proxy.replicas - 1
+        budget = {"minAvailable": needed, "selector": {"matchLabels": selector(spec)}}
+        by_file["proxy-poddisruptionbudget.yaml"] = _object(
+            spec, manifests.DISRUPTION_BUDGET, spec=budget
+        )
+    if spec.access.network_policy:
+        by_file["proxy-networkpolicy.yaml"] = _network_policy(spec)
+    return by_file | {f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _workload(spec, config)}
+
+
+def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
+    return kind.manifest(metadata=metadata.meta(spec, name(spec))) | fields
+
+
+def _network_policy(spec: Spec) -> Manifest:
+    """Return the NetworkPolicy that admits the same clients to the proxy as to the servers."""
+    servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
+    ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
+    rule = {"from": [*network.clients(spec), servers], "ports": ports}
+    return network.ingress_policy(metadata.meta(spec, name(spec)), selector(spec), rule)
+
+
+def _workload(spec: Spec, config: Manifest) -> Manifest:
+    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+    pods: Manifest = {"replicas": spec.proxy.replicas}
+    if spec.proxy.every_node:
+        # A node keeps its proxy until the next is ready, and a lost node holds up no other.
+        surge = {"maxSurge": "100%", "maxUnavailable": 0}
+        pods = {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": surge}}
+    annotations = PRUNED_LAST | _scanner_annotations(spec)
+    return _object(
+        spec,
+        workload_ref(spec).kind,
+        metadata=metadata.meta(spec, name(spec), annotations=annotations),
+        spec={
+            **pods,
+            "selector": {"matchLabels": selector(spec)},
+            "template": {
+                "metadata": {
+                    "labels": selector(spec) | metadata.client_label(spec) | spec.labels,
+                    "annotations": digest | spec.annotations,
+                },
+                "spec": _pod(spec),
+            },
+        },
+    )
+
+
+def _pod(spec: Spec) -> Manifest:
+    return {
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": True,
+        "securityContext": workload.run_as(USER),
+        "containers": [_container(spec)],
+        "volumes": [{"name": "config", "configMap": {"name": name(spec)}}],
+        **_placement(spec),
+    }
+
+
+def _placement(spec: Spec) -> Manifest:
+    if not spec.proxy.every_node:
+        return companions.placement(spec, (100, selector(spec)), (20, metadata.selector(spec)))
+    # The DaemonSet must run on every node where a client may run, tainted or not.
+    anywhere = replace(spec.pod, affinity={})
+    linux = {"kubernetes.io/os": "linux"}
+    return workload.placement(anywhere) | {
+        "nodeSelector": linux,
+        "tolerations": [{"operator": "Exists"}],
+    }
+
+
+def _container(spec: Spec) -> Manifest:
+    ports = [
+        {"name": port["name"], "containerPort": port["port"]} for port in network.client_ports(spec)
+    ]
+    return {
+        "name": CONTAINER,
+        "image": spec.proxy.image,
+        "command": ["haproxy", "-db", "-f", f"{FOLDER}/{CONF}"],
+        "env": list(_variables(spec)),
+        "ports": [*ports, {"name": "health", "containerPort": haproxy_conf.HEALTH_PORT}],
+        "resources": {
+            "requests": {"cpu": CPU, "memory": MEMORY},
+            "limits": {**workload.cpu_limit(spec, CPU_LIMIT), "memory": MEMORY_LIMIT},
+        },
+        "securityContext": workload.confined(),
+        "readinessProbe": _probe(haproxy_conf.READY_PATH, period=1),
+        "livenessProbe": _probe(haproxy_conf.ALIVE_PATH, period=2) | {"initialDelaySeconds": 10},
+        "volumeMounts": [{"name": "config", "mountPath": FOLDER, "readOnly": True}],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _probe(path: str, *, period: int) -> Manifest:
+    request = {"path": path, "port": "health"}
+    return {"httpGet": request, "periodSeconds": period, "timeoutSeconds": 5}
+
+
+def _variables(spec: Spec) -> Iterator[Manifest]:
+    """Yield the addresses, which the kubelet fills in so that no DNS is needed, and a password."""
+    pod_ip = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
+    yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": pod_ip}
+    for number in metadata.pod_numbers(spec):
+        service = metadata.pod_name(spec, number).upper().replace("-", "_")
+        yield {"name": haproxy_conf.address_variable(number), "value": f"$({service}_SERVICE_HOST)"}
+    if metadata.is_replicated(spec):
+        secret = spec.access.password_secret or metadata.secret_name(spec)
+        yield workload.from_secret(STURDIS.variable, secret, metadata.STURDIS_KEY)
+
+
+def _scanner_annotations(spec: Spec) -> dict[str, str]:
+    broken = [workload.PULLED_ONCE]
+    if metadata.is_replicated(spec):
+        broken.append(
+            ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment.")
+        )
+    if spec.pod.cpu_limit is None:
+        broken.append(("CKV_K8S_11", "A CPU limit would throttle every client."))
+    if "@" not in (spec.proxy.image or ""):
+        broken.append(("CKV_K8S_43", "Each tag is one release; proxy.image accepts a digest."))
+    if not spec.access.network_policy:
+        broken.append(("CKV2_K8S_6", "Set access.networkPolicy to restrict access."))
+    return workload.scanner_annotations(broken) | {"kube-score/ignore": ",".join(KUBE_SCORE)}

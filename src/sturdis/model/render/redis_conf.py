@@ -1,0 +1,452 @@
+"""redis.conf, with the reason and source of every line, and the users of the server.
+
+`up` and the cluster use the same function; only `ServerSetup` differs.
+"""
+
+import functools
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from msgspec import Struct, structs
+
+from sturdis.model import liveness
+from sturdis.model import spec as specs
+from sturdis.model.render import metadata
+from sturdis.model.servers import TLS_PORT
+from sturdis.text import units
+
+SHUTDOWN_TIMEOUT = 10
+"""Seconds that a SIGTERM waits for lagging replicas; the server's default."""
+
+TCP_KEEPALIVE = 60
+"""Seconds without traffic before the kernel probes a connection."""
+
+
+COMMENT_WIDTH = 96
+"""Longest line of a comment, in characters."""
+
+
+MOST_LAG = 2
+"""`min-replicas-max-lag`: seconds without an ACK from any replica until writes are refused."""
+
+PROMOTABLE = 100
+"""The server's default for `replica-priority`; with 0, sentinels never promote a replica."""
+
+
+class Replication(Struct, frozen=True):
+    """A server's role in a Sentinel group."""
+
+    master: tuple[str, int] | None = None
+    """Host and port of its master; None if this server is the master."""
+
+
+@dataclass(frozen=True)
+class ServerSetup:
+    """Settings that depend on where the server runs."""
+
+    folder: str
+    bind: str
+    """Addresses to listen on, separated by spaces."""
+    port: int
+    password: str | None = field(default=None, repr=False)
+    socket: str = ""
+    """Path of a Unix socket to listen on too; empty: none."""
+    certificate: str = ""
+    """Folder with tls.crt and tls.key, to serve TLS too; empty: no TLS."""
+    archived: bool = False
+    """Whether an archiver follows the server."""
+    replication: Replication | None = None
+    """The server's role in a Sentinel group; None for a single server."""
+
+
+@functools.cache
+def _wrapped(text: str) -> list[str]:
+    return textwrap.wrap(text, COMMENT_WIDTH)
+
+
+class Directive(Struct, frozen=True):
+    """A setting in redis.conf, with its reason and source."""
+
+    name: str
+    arguments: tuple[str, ...]
+    reason: str
+    source: str
+
+    def __str__(self) -> str:
+        comment = [*_wrapped(self.reason), f"Source: {self.source}"]
+        return "".join(f"# {text}\n" for text in comment) + f"{self.line}\n"
+
+    @property
+    def line(self) -> str:
+        """The directive as a line of redis.conf, without its comment."""
+        return " ".join((self.name, *map(quoted, self.arguments)))
+
+
+HEAD = "# Written by sturdis from the spec; edit the spec, not this file.\n"
+
+
+def redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
+    """Return the text of redis.conf."""
+    return "\n".join((HEAD, *map(str, directives(spec, place))))
+
+
+def directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
+    """Yield the settings in the order of the file."""
+    yield from _network(place)
+    yield from _append_only_file(spec, place)
+    yield from _format_of_the_file()
+    yield from _snapshots_and_shutdown()
+    yield from _memory(spec)
+    if place.archived:
+        yield from _archiving(spec, is_replicated=place.replication is not None)
+    if place.replication is not None:
+        yield from _replication(place.replication, place.password)
+
+
+def _network(place: ServerSetup) -> Iterator[Directive]:
+    yield Directive(
+        "bind",
+        tuple(place.bind.split()),
+        "Addresses to listen on: only those of this machine, unless the server runs in a pod.",
+        "redis.conf of Redis 7.0, NETWORK",
+    )
+    yield Directive(
+        "port",
+        (str(place.port),),
+        "BullMQ's clients expect 6379.",
+        "IANA, service redis",
+    )
+    yield Directive(
+        "protected-mode",
+        ("no",),
+        "Without a password, protected mode would refuse all other pods. Access is controlled by "
+        "bind, by a password, or by a NetworkPolicy.",
+        "docs/decisions/clients.md#open-by-default",
+    )
+    if place.password is not None:
+        yield Directive(
+            "requirepass",
+            (place.password,),
+            "Clients must know the password, since other machines may reach the server.",
+            "docs/decisions/clients.md#open-by-default",
+        )
+    if place.socket:
+        yield Directive(
+            "unixsocket",
+            (place.socket,),
+            "Sturdis gives the password here, where no other user can listen in its place.",
+            "docs/decisions/clients.md#tls-and-passwords",
+        )
+    if place.certificate:
+        yield from _tls(place.certificate)
+    yield Directive(
+        "timeout",
+        ("0",),
+        "BullMQ's workers block on BZPOPMIN, so idle connections are normal.",
+        "BullMQ, Going to production",
+    )
+    yield Directive(
+        "tcp-keepalive",
+        (str(TCP_KEEPALIVE),),
+        "Connections of workers on a lost node are closed after two minutes, not ten.",
+        "docs/decisions/persistence.md#append-only-file",
+    )
+
+
+def _tls(folder: str) -> Iterator[Directive]:
+    source = "docs/decisions/clients.md#tls-in-a-cluster; spec access.tlsSecret"
+    yield Directive(
+        "tls-port",
+        (str(TLS_PORT),),
+        "Clients may encrypt their connections. Probes and the exporter, in the same pod, do not.",
+        source,
+    )
+    yield Directive("tls-cert-file", (f"{folder}/tls.crt",), "Shows clients who answers.", source)
+    yield Directive("tls-key-file", (f"{folder}/tls.key",), "Its private key.", source)
+    yield Directive(
+        "tls-auth-clients", ("no",), "Clients are known by password, not by certificate.", source
+    )
+
+
+def _append_only_file(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
+    yield Directive(
+        "dir",
+        (place.folder,),
+        "Contains appendonlydir/, with the parts of the append-only file and their manifest.",
+        "Redis persistence guide, Append-only file",
+    )
+    yield Directive(
+        "appendonly",
+        ("yes",),
+        "Every acknowledged write is in the append-only file: a kill loses nothing unless an fsync "
+        "is running.",
+        "docs/decisions/persistence.md#append-only-file, docs/decisions/drills.md#excused-losses",
+    )
+    yield Directive(
+        "appendfsync",
+        (spec.persistence.fsync,),
+        _fsync_reason(spec.persistence.fsync),
+        "docs/decisions/persistence.md#append-only-file; spec persistence.fsync",
+    )
+    yield Directive(
+        "no-appendfsync-on-rewrite",
+        ("no",),
+        "Yes would stop fsyncs during a rewrite, and a power cut would lose more writes.",
+        "redis.conf of Redis 7.0, APPEND ONLY MODE",
+    )
+    yield Directive(
+        "rename-command",
+        ("MODULE", ""),
+        "A server executes whatever its append-only file says, also what it refuses to clients: a "
+        "folder from somebody else could load a library, and so run any program.",
+        "aof.c of Redis 7.0, loadSingleAppendOnlyFile",
+    )
+
+
+def _format_of_the_file() -> Iterator[Directive]:
+    yield Directive(
+        "aof-use-rdb-preamble",
+        ("yes",),
+        "The base is an RDB: checksummed, compact, and fast to load.",
+        "docs/decisions/persistence.md#append-only-file",
+    )
+    yield Directive(
+        "aof-timestamp-enabled",
+        ("yes",),
+        "Records the time of writes once a second, for people who examine the file.",
+        "docs/decisions/persistence.md#append-only-file",
+    )
+
+
+def _snapshots_and_shutdown() -> Iterator[Directive]:
+    yield Directive(
+        "save",
+        ("",),
+        "No RDB snapshots in addition to the append-only file: each would fork and write all data "
+        "again, and a failed one would stop all writes.",
+        "docs/decisions/persistence.md#append-only-file",
+    )
+    yield Directive(
+        "shutdown-timeout",
+        (str(SHUTDOWN_TIMEOUT),),
+        "Seconds that a SIGTERM waits for lagging replicas; SIGKILL follows later.",
+        "redis.conf of Redis 7.0, GENERAL",
+    )
+
+
+def _memory(spec: specs.Spec) -> Iterator[Directive]:
+    data, limit = specs.maxmemory(spec), specs.memory_limit(spec)
+    yield Directive(
+        "maxmemory",
+        (str(data),),
+        f"{units.human_bytes(data)} of data in a limit of {units.human_bytes(limit)}: the rest is "
+        "for copy-on-write during a rewrite. Without maxmemory the server would grow until the "
+        "kernel kills it.",
+        "docs/decisions/persistence.md#memory-limit; spec memory.limit, memory.maxmemory",
+    )
+    yield Directive(
+        "maxmemory-policy",
+        ("noeviction",),
+        "BullMQ's keys must never be evicted: at the limit, writes are refused instead.",
+        "BullMQ, Going to production; docs/decisions/persistence.md#append-only-file",
+    )
+
+
+LARGEST_BACKLOG = 64 << 20
+"""Upper limit of `repl-backlog-size`, in bytes. BullMQ writes at most about 8 MB a second."""
+
+
+def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
+    yield Directive(
+        "repl-backlog-size",
+        (str(min(specs.maxmemory(spec) // 10, LARGEST_BACKLOG)),),
+        "An archiver that was away gets what it missed from here; else it needs all data again.",
+        "docs/decisions/archive.md#following",
+    )
+    if not is_replicated:  # else `_replication` sets it
+        yield Directive(
+            "repl-diskless-sync-delay",
+            ("0",),
+            "The archive's snapshot begins at once: there are no other replicas to wait for.",
+            "docs/decisions/archive.md#following",
+        )
+    yield Directive(
+        "client-output-buffer-limit",
+        ("replica", "256mb", "0", "0"),
+        "What is written while the archive's snapshot is on its way may wait for as long as that "
+        "takes. By default 64 MB may wait for a minute; then the snapshot begins anew.",
+        "docs/decisions/archive.md#following",
+    )
+    if is_replicated or (max_loss := specs.max_loss(spec)) is None:
+        return
+    source = "docs/decisions/archive.md#bounded-loss; spec archive.maxLoss"
+    yield Directive(
+        "min-replicas-to-write",
+        ("1",),
+        "Writes are refused while the archiver is silent: what is written would not be archived.",
+        source,
+    )
+    yield Directive(
+        "min-replicas-max-lag",
+        (str(liveness.most_lag(max_loss)),),
+        "Seconds after which it counts as silent. It is silent early enough for the bound.",
+        source,
+    )
+
+
+def _replication(replication: Replication, password: str | None) -> Iterator[Directive]:
+    source = "docs/decisions/sentinel.md#lost-jobs"
+    if replication.master is not None:
+        host, port = replication.master
+        yield Directive(
+            "replicaof",
+            (host, str(port)),
+            "The master when this server was started. Sentinels change it.",
+            "docs/decisions/sentinel.md#who-is-master",
+        )
+    if password is not None:
+        yield Directive(
+            "masterauth",
+            (password,),
+            "Any of the servers may have to copy another.",
+            "docs/decisions/sentinel.md#passwords-and-names",
+        )
+    yield Directive(
+        "min-replicas-to-write",
+        ("1",),
+        "A master that no replica follows refuses writes: they would be lost when another server "
+        "is promoted.",
+        source,
+    )
+    yield Directive(
+        "min-replicas-max-lag",
+        (str(MOST_LAG),),
+        "Seconds after which a silent replica no longer counts.",
+        source,
+    )
+    yield Directive(
+        "replica-priority",
+        ("0",),
+        "Never promoted, until it has all data: Sturdis then sets it to 100.",
+        "docs/decisions/sentinel.md#who-is-master",
+    )
+    yield Directive(
+        "repl-diskless-sync-delay",
+        ("0",),
+        "A copy begins at once: until it is complete, there is one server less to promote.",
+        "redis.conf of Redis 7.0, REPLICATION",
+    )
+
+
+def _fsync_reason(fsync: str) -> str:
+    if fsync == "always":
+        return "Every write waits for the disk: a power cut loses only what the disk itself loses."
+    return "A power cut loses at most 2 s of writes, or the longest fsync plus 1 s if that is more."
+
+
+def quoted(argument: str) -> str:
+    """Quote an argument for redis.conf, if necessary."""
+    plain = argument and all(char.isalnum() or char in "./_:*-" for char in argument)
+    if plain and argument.isascii():
+        return argument
+    escapes = {"\\": r"\\", '"': r"\"", "\n": r"\n", "\r": r"\r", "\t": r"\t"}
+    return '"' + "".join(escapes.get(char, char) for char in argument) + '"'
+
+
+class User(Struct, frozen=True):
+    """An ACL user of the server."""
+
+    name: str
+    variable: str
+    """Environment variable of the container `redis` with the password."""
+    rules: tuple[str, ...]
+    previous: str = ""
+    """Environment variable with a second password during a rotation; empty if not supported."""
+
+
+LOST: tuple[tuple[str, str], ...] = (
+    ("-flushall", "empties the server"),
+    ("-flushdb", "empties the queues' database"),
+    ("-swapdb", "puts another database in the queues' place"),
+    ("-debug", "can crash the server, and replace its data"),
+    ("-shutdown", "stops it; `nosave` and `force` beside"),
+    ("-replicaof", "replaces its data by another server's"),
+    ("-slaveof", "its older name"),
+    ("-failover", "hands the role to a replica"),
+    ("-migrate", "moves keys to another server"),
+    ("-sync", "a replica forks the server for a full copy"),
+    ("-psync", "the same"),
+    ("-save", "blocks until a snapshot is written that nothing here reads"),
+    ("-bgsave", "forks for it, beside the append-only file"),
+    ("-keys", "blocks for as long as all keys take; SCAN does not"),
+    ("-client|pause", "holds back all clients"),
+    ("-client|kill", "ends the connections of others"),
+    ("-monitor", "shows what all others send, and slows the server"),
+    ("-function|flush", "removes the functions of others"),
+    ("-slowlog|reset", "removes what tells why the server was slow"),
+    ("-module", "loads code into the server"),
+    ("-config", "would undo maxmemory, fsync and the rest of redis.conf"),
+    ("+config|get", "reading it is what clients and checks do"),
+    ("-acl", "would undo these rules"),
+    ("+acl|whoami", "says only who asks"),
+)
+"""ACL rules that restrict the application's user, with their reasons. The order matters."""
+
+EXPORTER_READS: tuple[str, ...] = (
+    "+ping", "+info", "+config|get", "+slowlog|get", "+slowlog|len", "+latency|latest",
+    "+latency|histogram", "+client|setname", "+client|list", "+cluster|info",
+    "+select", "+scan", "+type", "+strlen", "+pfcount", "+llen", "+scard", "+zcard", "+hlen",
+    "+xlen", "+memory|usage", "+eval", "+evalsha", "+dbsize", "+exists", "+hexists", "+time",
+    "+zcount", "+zrange", "+srandmember", "+command|info",
+)  # fmt: skip
+"""Commands of redis_exporter. Its scripts may use no others. They read the members of sets, which
+are ids, but no hash, string, list or stream: those hold the data of jobs."""
+
+COMMANDLOG_RULE = """\
+# Only Valkey 8.1 and later have COMMANDLOG. A rule for an unknown command stops the server's start.
+commandlog_rule() {
+  case $("$1" --version) in
+    *' v=7.'* | *' v=8.0.'*) ;;
+    *Valkey*) echo ' +commandlog|len' ;;
+  esac
+}
+"""
+"""A shell function that prints one more rule for the exporter, if the server binary `$1` accepts
+it. The pod decides, because an image's tag or digest need not reveal its version."""
+
+APPLICATION = User(
+    "default",
+    "REDISCLI_AUTH",
+    ("~*", "&*", "+@all", *(rule for rule, _reason in LOST)),
+    previous="PREVIOUS_PASSWORD",
+)
+"""The default user, for clients that name none. BullMQ needs every key and channel."""
+
+EXPORTER = User("exporter", "EXPORTER_PASSWORD", ("%R~*", "resetchannels", *EXPORTER_READS))
+
+STURDIS = User("sturdis", "STURDIS_PASSWORD", ("~*", "&*", "+@all"))
+"""The user of Sturdis itself."""
+
+OWNERS = {
+    metadata.PASSWORD_KEY: APPLICATION,
+    metadata.EXPORTER_KEY: EXPORTER,
+    metadata.STURDIS_KEY: STURDIS,
+}
+"""Maps each key of the Secret `access.passwordSecret` to the user whose password it holds."""
+
+USERS = tuple(OWNERS.values())
+
+SENTINEL_LOST = (
+    "-sentinel|config", "-sentinel|debug", "-sentinel|failover", "-sentinel|flushconfig",
+    "-sentinel|monitor", "-sentinel|remove", "-sentinel|reset", "-sentinel|set",
+    "-sentinel|simulate-failure", "-shutdown", "-acl", "+acl|whoami",
+)  # fmt: skip
+"""ACL rules that let an application query a sentinel, but not reconfigure it or force a
+failover."""
+
+SENTINEL_USERS = (
+    structs.replace(APPLICATION, rules=("~*", "&*", "+@all", *SENTINEL_LOST)),
+    STURDIS,
+)
+"""The ACL users of a sentinel. Servers and sentinels log in to each other as `sturdis`."""

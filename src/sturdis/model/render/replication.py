@@ -1,0 +1,105 @@
+"""The additional objects and configuration of a Sentinel deployment."""
+
+import hashlib
+from collections.abc import Iterator
+
+from sturdis.errors import SpecError
+from sturdis.model import spec as specs
+from sturdis.model.manifests import DISRUPTION_BUDGET, Manifest
+from sturdis.model.render import metadata, sentinel_conf
+from sturdis.model.render.sentinel_conf import Peer, SentinelSetup
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
+from sturdis.model.spec import Spec
+
+
+def require_possible(spec: Spec) -> None:
+    """Refuse settings that are incompatible with Sentinel.
+
+    Raises:
+        SpecError: `spec.topology`.
+    """
+    if not metadata.is_replicated(spec):
+        return
+    problems = {
+        "access.open": (spec.access.open, "sentinels take servers over that have no password"),
+        "access.tlsSecret": (
+            spec.access.tls_secret and not metadata.has_proxy(spec),
+            "sentinels name the port without TLS, and there is no proxy",
+        ),
+        "storage.existingClaim": (spec.storage.existing_claim, "each server needs its own volume"),
+        "monitoring.board.image": (spec.monitoring.board.image, "the page knows one server"),
+        "archive.maxLoss": (
+            spec.archive.store and spec.archive.max_loss,
+            "the master accepts writes while any replica answers, whatever the archive has",
+        ),
+    }
+    for key, (is_set, why) in problems.items():
+        if is_set:
+            raise SpecError(
+                "spec.topology",
+                f"{key} does not go with topology: sentinel in a cluster",
+                why=why,
+                do=f"remove {key} from the spec, or set topology: single",
+            )
+
+
+def variables(spec: Spec) -> list[Manifest]:
+    """Return the variables with the pod's name and the addresses of all pods' Services.
+
+    The kubelet fills them in.
+    """
+    name = {"fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.name"}}
+    pods = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
+    hosts = (f"$({pod.upper().replace('-', '_')}_SERVICE_HOST)" for pod in pods)
+    return [{"name": "POD", "valueFrom": name}, {"name": "ADDRESSES", "value": " ".join(hosts)}]
+
+
+def conf_name(number: int) -> str:
+    """Return the name of the file with a sentinel's first configuration."""
+    return f"sentinel-{number}.conf"
+
+
+def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield the first configuration of each sentinel, by file name.
+
+    The start script replaces the pod names in it with addresses. Leading comments record each
+    pod's address, so that the script can replace one that has changed.
+    """
+    numbers = metadata.pod_numbers(spec)
+    hosts = [metadata.pod_name(spec, number) for number in numbers]
+    address_comments = "".join(f"# address {number} {hosts[number]}\n" for number in numbers)
+    servers = [(host, REDIS_PORT) for host in hosts]
+    peers = [(hosts[number], Peer(SENTINEL_PORT, _identity(spec, number))) for number in numbers]
+    for number in numbers:
+        setup = SentinelSetup(
+            folder=f"{metadata.DATA_FOLDER}/sentinel",
+            bind="* -::*",
+            me=peers[number][1],
+            peers=[peer for peer in peers if peer != peers[number]],
+            master_name=metadata.master_name(spec),
+            master=servers[0],
+            replicas=servers[1:],
+            users=f"{metadata.RUN_FOLDER}/sentinel-users.acl",
+            announced=hosts[number],
+            longest_script=specs.longest_script(spec),
+        )
+        yield conf_name(number), f"{address_comments}{sentinel_conf.sentinel_conf(setup)}"
+
+
+def _identity(spec: Spec, number: int) -> str:
+    """Return a sentinel's fixed id. With a new id after a lost volume, it would count twice."""
+    text = f"{metadata.master_name(spec)}.{number}"
+    return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
+
+
+def disruption_budget(spec: Spec) -> Manifest:
+    """Return the PodDisruptionBudget: at most one pod is missing when nodes are drained."""
+    return DISRUPTION_BUDGET.manifest(
+        metadata=metadata.meta(spec, spec.name),
+        spec={"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
+    )
+
+
+def apart(spec: Spec) -> Manifest:
+    """Return the affinity that keeps the pods on different nodes, where there are enough."""
+    return metadata.anti_affinity((100, metadata.selector(spec)))

@@ -1,0 +1,202 @@
+"""sentinel.conf, with the reason and source of every line.
+
+While a sentinel runs, the file is its own record of who is master, which nobody else may
+write: docs/decisions/sentinel.md#who-is-master.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from msgspec import Struct
+
+from sturdis.model import spec as specs
+from sturdis.model.render import redis_conf
+from sturdis.model.render.redis_conf import Directive, ServerSetup
+from sturdis.model.spec import Spec
+
+DOWN_AFTER = 2000
+"""Base value of down-after-milliseconds, without the allowance for long scripts."""
+
+SUSPENDED = 1_000_000_000
+"""A down-after-milliseconds of at least this means that `apply` or `migrate` suspended failover."""
+
+REPL_TIMEOUT = 60
+"""The server's default for `repl-timeout`, in seconds."""
+
+FAILOVER_TIMEOUT = 10_000
+"""Milliseconds after which a failover that does not proceed is given up, and tried again."""
+
+PATIENCE = 15.0
+"""Seconds to wait for the sentinels to promote a replica. They usually take 4."""
+
+QUORUM = 2
+"""Sentinels that must agree that the master is down: a majority of three."""
+
+
+class Peer(Struct, frozen=True):
+    """A sentinel, as the others know it."""
+
+    port: int
+    identity: str
+    """The sentinel's `myid`: 40 hexadecimal digits."""
+
+
+@dataclass(frozen=True)
+class SentinelSetup:
+    """The inputs of a sentinel's initial configuration."""
+
+    folder: str
+    bind: str
+    """Addresses to listen on, separated by spaces."""
+    me: Peer
+    peers: Sequence[tuple[str, Peer]]
+    """The other sentinels, each with its host."""
+    master_name: str
+    master: tuple[str, int]
+    """Host and port."""
+    replicas: Sequence[tuple[str, int]]
+    password: str | None = field(default=None, repr=False)
+    """Password of the servers and sentinels; None if the pod's start script adds the logins."""
+    users: str = ""
+    """Path of the ACL file; empty if only `password` is used."""
+    announced: str = ""
+    """The value of `announce-ip`; empty to announce the sentinel's own address."""
+    longest_script: int = 0
+    """Seconds for which the master may be busy."""
+
+
+def down_after(longest_script: int) -> int:
+    """Return the sentinels' down-after-milliseconds while the master may be running a script.
+
+    Once the master has exited, it is `DOWN_AFTER`: docs/decisions/sentinel.md#long-scripts.
+    """
+    return DOWN_AFTER + 1000 * longest_script
+
+
+def server_conf(spec: Spec, setup: ServerSetup) -> str:
+    """Return redis.conf. With Sentinel, its timeouts allow for the longest expected script."""
+    text = redis_conf.redis_conf(spec, setup)
+    if setup.replication is None:
+        return text
+    longest = specs.longest_script(spec)
+    source = "docs/decisions/sentinel.md#long-scripts; spec failover.longestScriptSeconds"
+    busy = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
+    limits = (
+        _directive("busy-reply-threshold", f"{down_after(longest)}", busy, source),
+        _directive(
+            "repl-timeout", f"{REPL_TIMEOUT + longest}", "Replicas wait for it too.", source
+        ),
+    )
+    return "\n".join((text, *map(str, limits)))
+
+
+def sentinel_conf(setup: SentinelSetup) -> str:
+    """Return the text of a new sentinel.conf."""
+    head = "# Written by sturdis once, and by the sentinel from then on. Do not edit it.\n"
+    return "\n".join((head, *map(str, directives(setup))))
+
+
+def directives(setup: SentinelSetup) -> Iterator[Directive]:
+    """Yield the settings in the order of the file."""
+    yield from _access(setup)
+    yield from _failover(setup)
+    yield from _known(setup)
+
+
+def _access(setup: SentinelSetup) -> Iterator[Directive]:
+    source = "docs/decisions/sentinel.md#passwords-and-names"
+    isolation = "Deployments with a password of their own can never take each other's servers."
+    reason = "Where the clients and the other sentinels reach it."
+    yield Directive("bind", tuple(setup.bind.split()), reason, "sentinel.conf")
+    yield _directive("port", f"{setup.me.port}", "Clients ask here who is master.", "sentinel.conf")
+    yield _directive(
+        "dir", setup.folder, "A place to write, as the server demands.", "sentinel.conf"
+    )
+    yield _directive("protected-mode", "no", "The password decides who may connect.", source)
+    if setup.users:
+        yield _directive("aclfile", setup.users, "Applications may ask, and order nothing.", source)
+    if setup.announced:
+        reason = "An address that stays when the pod is replaced."
+        yield _directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
+        yield _directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
+    if setup.password is not None:
+        yield _directive("requirepass", setup.password, isolation, source)
+        yield _directive("sentinel sentinel-pass", setup.password, isolation, source)
+
+
+def _failover(setup: SentinelSetup) -> Iterator[Directive]:
+    name, source = setup.master_name, "docs/decisions/sentinel.md#failover-time"
+    host, port = setup.master
+    yield Directive(
+        "sentinel monitor",
+        (name, host, str(port), str(QUORUM)),
+        "The master, and how many sentinels must agree that it is down. The name is this "
+        "deployment's alone.",
+        "docs/decisions/sentinel.md#passwords-and-names",
+    )
+    if setup.password is not None:
+        login = (name, setup.password)
+        yield Directive("sentinel auth-pass", login, "The servers' password.", source)
+    settings = {
+        "down-after-milliseconds": (
+            f"{down_after(setup.longest_script)}",
+            "A shorter silence may be a script. Sturdis lowers this when the master has ended.",
+        ),
+        "failover-timeout": (f"{FAILOVER_TIMEOUT}", "A failover that hangs is tried again."),
+        "parallel-syncs": ("1", "One replica at a time copies the new master."),
+    }
+    for setting, (value, reason) in settings.items():
+        yield Directive(f"sentinel {setting}", (name, value), reason, source)
+
+
+def _known(setup: SentinelSetup) -> Iterator[Directive]:
+    """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
+    name, source = setup.master_name, "docs/decisions/sentinel.md#who-is-master"
+    yield _directive("sentinel myid", setup.me.identity, "Its name among the sentinels.", source)
+    for host, port in setup.replicas:
+        replica = (name, host, str(port))
+        yield Directive("sentinel known-replica", replica, "May be promoted.", source)
+    for host, peer in setup.peers:
+        sentinel = (name, host, str(peer.port), peer.identity)
+        yield Directive("sentinel known-sentinel", sentinel, "Has a vote too.", source)
+
+
+def _directive(name: str, value: str, reason: str, source: str) -> Directive:
+    return Directive(name, (value,), reason, source)
+
+
+class KnownMaster(Struct, frozen=True, order=True):
+    """The master that a sentinel.conf records. The record with the highest epoch is current."""
+
+    epoch: int
+    """Sentinel's config-epoch, which grows with each failover."""
+    port: int
+
+
+def known_master(text: str, name: str) -> KnownMaster | None:
+    """Read which master a sentinel.conf records; None: it does not say."""
+    word = re.escape(name)
+    monitor = re.search(rf"^sentinel monitor \"?{word}\"? \S+ (\d+) ", text, re.MULTILINE)
+    epoch = re.search(rf"^sentinel config-epoch \"?{word}\"? (\d+)", text, re.MULTILINE)
+    if monitor is None:
+        return None
+    return KnownMaster(int(epoch[1]) if epoch else 0, int(monitor[1]))
+
+
+INTACT = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
+"""Patterns that a complete, rewritten sentinel.conf matches. Sentinel writes the last of them after
+the credentials, so it shows that those are there."""
+
+
+def is_intact(text: str) -> bool:
+    """Return whether a sentinel.conf is neither empty nor cut off."""
+    return "\0" not in text and all(re.search(line, text, re.MULTILINE) for line in INTACT)
+
+
+def relocated(text: str, folder: str) -> str:
+    """Return a sentinel.conf whose `dir` is `folder`: it may have been moved or copied there."""
+    if f'dir "{folder}"' in text.splitlines():  # as the sentinel rewrites it
+        return text
+    line = _directive("dir", folder, "", "").line
+    return re.sub(r"(?m)^dir .*$", lambda _old: line, text)

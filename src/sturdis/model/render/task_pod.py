@@ -1,0 +1,138 @@
+"""A temporary pod that runs one `restore` or `archive` command beside a deployment.
+
+It is derived from the archiver that runs, so it has the same image, credentials and network access:
+docs/decisions/archive.md#commands-in-a-cluster.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.model.manifests import POD, Manifest
+from sturdis.model.render import archive, pod_scripts
+from sturdis.text import units
+
+CONTAINER = "task"
+
+ENGINE = "/engine"
+SERVER = f"{ENGINE}/server"
+"""Path in the task pod of the server binary, copied from the deployment's image."""
+
+TEMPORARY = "/tmp"  # noqa: S108  the pod's own volume
+STATE_HOME = f"{TEMPORARY}/state"
+NEW_IDS = f"{STATE_HOME}/sturdis/new-ids-"
+"""Path prefix of the files that list the jobs which were restored under new ids."""
+
+PID_FILE = f"{TEMPORARY}/task.pid"
+
+STOP_SECONDS = 120
+"""Time for the command to clean up when the pod is deleted."""
+
+IDLE = f"""\
+stop() {{
+  read -r pid < {PID_FILE} && kill "$pid" && while kill -0 "$pid"; do sleep 1; done
+  exit 0
+}} 2>/dev/null
+trap stop TERM
+sleep {pod_scripts.PROOF_SECONDS} & wait
+"""
+"""Script of the pod's PID 1. It forwards SIGTERM to the command, since the kubelet does not signal
+processes started by `exec`."""
+
+
+class Archived(Struct, frozen=True):
+    """The addresses of a deployment's store and server, as seen from inside the cluster."""
+
+    store: str
+    target: str
+    """The server, or the sentinels of a group."""
+
+
+def archived_by(archiver: Manifest) -> Archived:
+    """Return the store and the server in the arguments of the archiver's Deployment."""
+    arguments = _container(archiver, archive.COMPONENT)["args"]
+    *_, server, store = arguments
+    if "--sentinel" in arguments:
+        server = arguments[arguments.index("--sentinel") + 1]
+    return Archived(store, server)
+
+
+def command(words: Sequence[str]) -> list[str]:
+    """Return the program and arguments that run `sturdis WORDS` in the pod."""
+    return ["sh", "-c", f'echo $$ > {PID_FILE} && exec sturdis "$@"', "sh", *words]
+
+
+def pod(
+    name: str, archiver: Manifest, servers: Manifest | None, environ: Mapping[str, str]
+) -> Manifest:
+    """Return the manifest of the task pod.
+
+    Args:
+        name: The pod's name.
+        archiver: The archiver's Deployment, as the cluster has it.
+        servers: The server's StatefulSet; None: the command loads no data, and needs no server.
+        environ: Additional environment variables.
+    """
+    template = archiver["spec"]["template"]
+    base = _container(archiver, archive.COMPONENT)
+    folders = {"temporary": TEMPORARY} | ({"engine": ENGINE} if servers else {})
+    mounts = [{"name": volume, "mountPath": path} for volume, path in folders.items()]
+    environ = {"XDG_STATE_HOME": STATE_HOME, **environ}
+    variables = [{"name": key, "value": value} for key, value in environ.items()]
+    inherited = ("image", "imagePullPolicy", "envFrom", "securityContext", "resources")
+    task = {key: base[key] for key in inherited if key in base} | {
+        "name": CONTAINER,
+        "command": ["sh", "-c", IDLE],
+        "env": [*base.get("env", ()), *variables],
+        "volumeMounts": [*base.get("volumeMounts", ()), *mounts],
+    }
+    init_containers: Manifest = {}
+    if servers is not None:
+        engine = _container(servers, "redis")
+        init_containers = {"initContainers": [_copy_server(task, engine["image"], mounts)]}
+        task["resources"] = _with_room_for(engine, base["resources"])
+    volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
+    # The archiver's Service and ReplicaSet must not select it.
+    name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
+    return POD.manifest(
+        metadata={
+            "name": name,
+            "namespace": archiver["metadata"]["namespace"],
+            "labels": template["metadata"]["labels"] | name_label,
+            "annotations": template["metadata"].get("annotations") or {},
+        },
+        spec=template["spec"] | init_containers | {
+            "containers": [task],
+            "volumes": [*template["spec"].get("volumes", ()), *volumes],
+            "restartPolicy": "Never",
+            "terminationGracePeriodSeconds": STOP_SECONDS,
+        },
+    )  # fmt: skip
+
+
+def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Manifest:
+    return {
+        "name": "server",
+        "image": image,
+        # The kubelet would read $( as a reference to a variable.
+        "command": ["sh", "-c", pod_scripts.copy_server_script(ENGINE).replace("$", "$$")],
+        "resources": task["resources"],
+        "securityContext": task["securityContext"],
+        "volumeMounts": mounts,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _with_room_for(engine: Manifest, resources: Manifest) -> Manifest:
+    """Add the server's memory limit to the task's. The request stays low, to ease scheduling."""
+    limits = dict(resources.get("limits", {}))
+    server_limit = engine.get("resources", {}).get("limits", {}).get("memory")
+    task_limit = limits.pop("memory", None)
+    if server_limit and task_limit:
+        limits["memory"] = str(units.parse_bytes(server_limit) + units.parse_bytes(task_limit))
+    return resources | {"limits": limits}
+
+
+def _container(workload: Manifest, name: str) -> Manifest:
+    containers: Sequence[Manifest] = workload["spec"]["template"]["spec"]["containers"]
+    return next((container for container in containers if container["name"] == name), containers[0])

@@ -1,0 +1,539 @@
+"""The StatefulSet with the server and its exporter, and their ConfigMap."""
+
+import hashlib
+import math
+import posixpath
+import re
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from sturdis.model import liveness, manifests
+from sturdis.model import spec as specs
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import (
+    hand_over,
+    metadata,
+    plain,
+    pod_scripts,
+    redis_conf,
+    replication,
+    sentinel_conf,
+)
+from sturdis.model.render.pod_scripts import ArchivePlace, probe_script, start_script
+from sturdis.model.render.redis_conf import Replication, ServerSetup
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
+from sturdis.model.spec import Pod, Spec, Toleration
+from sturdis.text import units
+
+
+def _certificate(spec: Spec) -> str:
+    """Return the folder of the server's certificate; empty: it has none."""
+    return metadata.TLS_FOLDER if spec.access.tls_secret else ""
+
+
+def _setup(spec: Spec) -> ServerSetup:
+    """Return where the server listens: on all addresses of the pod, and on IPv6 if there is any."""
+    return ServerSetup(
+        folder=metadata.DATA_FOLDER,
+        bind="* -::*",
+        port=REDIS_PORT,
+        certificate=_certificate(spec),
+        replication=Replication() if metadata.is_replicated(spec) else None,
+        archived=spec.archive.store is not None,
+    )
+
+
+CONF = "redis.conf"
+START = "start.sh"
+PROBE = "probe.sh"
+SENTINEL = "sentinel"
+"""Name of the sentinel's container, and of its start script without `.sh`."""
+RESTORE = "restore.sh"
+
+ARCHIVE_PORT, RESTORE_PORT = 6390, 6391
+"""The archiver's port for restores, and the server's port while it is being restored."""
+
+
+def name(spec: Spec) -> str:
+    """Return the name of the ConfigMap."""
+    return f"{spec.name}-config"
+
+
+def config_map(spec: Spec) -> Manifest:
+    """Return the ConfigMap with the files of the containers.
+
+    Raises:
+        SpecError: `monitoring.queues` is too long.
+    """
+    files = {
+        CONF: sentinel_conf.server_conf(spec, _setup(spec)),
+        START: start_script(spec),
+        PROBE: probe_script(
+            certificate=_certificate(spec),
+            master_name=metadata.master_name(spec) if metadata.is_replicated(spec) else "",
+            longest_script=specs.longest_script(spec),
+        ),
+        pod_scripts.EVERY_QUEUE: pod_scripts.every_queue_script(),
+    }
+    if metadata.is_replicated(spec):
+        files[f"{SENTINEL}.sh"] = pod_scripts.sentinel_script(spec)
+        files[hand_over.STOP] = hand_over.stop_script(spec)
+        files |= replication.sentinel_confs(spec)
+    if spec.archive.store:
+        host = f"{pod_scripts.archive_name(spec)}.{spec.namespace}.svc"
+        place = ArchivePlace(host, ARCHIVE_PORT, RESTORE_PORT)
+        files[RESTORE] = pod_scripts.restore_script(spec, place)
+    if spec.monitoring.queues:
+        files[pod_scripts.FILE] = pod_scripts.queue_script(spec)
+    return manifests.CONFIG_MAP.manifest(metadata=metadata.meta(spec, name(spec)), data=files)
+
+
+COMMENTS = {
+    ".sh": r"(?m)^ *(#.*)?\n| +# .*",
+    # A queue's name may contain " -- ", but then a closing quote follows.
+    ".lua": r'(?m)^ *(--.*)?\n| +-- [^"\n]*$',
+    ".conf": r"(?m)^ *(#.*)?\n",
+}
+"""Patterns of comments and blank lines, by file extension. The Helm chart uses them too."""
+
+
+def without_comments(file_name: str, text: str) -> str:
+    """Return a file's text without comments and blank lines; unchanged for an unknown extension."""
+    pattern = COMMENTS.get(posixpath.splitext(file_name)[1])
+    return re.sub(pattern, "", text) if pattern else text
+
+
+def config_digest(config: Manifest) -> str:
+    """Return a digest of a ConfigMap without its comments; the pod is replaced when it changes."""
+    text = ""
+    for file_name, content in sorted(config["data"].items()):
+        text += f"{file_name}\0{without_comments(file_name, content)}\0"
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+KUBE_SCORE = (
+    "container-ephemeral-storage-request-and-limit",
+    "container-image-pull-policy",
+    "container-resources",
+    "container-security-context-user-group-id",
+    "pod-networkpolicy",
+)
+"""Ignored kube-score rules. Its annotation takes no reasons; see `broken_rules` for them."""
+
+
+def scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return annotations that make scanners skip rules that are broken on purpose, with reasons."""
+    checkov = {
+        f"checkov.io/skip{number}": f"{rule}={reason}"
+        for number, (rule, reason) in enumerate(broken, 1)
+    }
+    return checkov | {
+        "kube-score/ignore": ",".join(KUBE_SCORE),
+        "sturdis/kube-score": "As for checkov; and only the volume and the log are written.",
+    }
+
+
+PULLED_ONCE = (
+    "CKV_K8S_15",
+    "Tags are fixed, and the pod must start even if the registry is down.",
+)
+"""The exception to checkov's rule that images are pulled at each start, with its reason."""
+
+
+def broken_rules(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield the rules of scanners that the server's pod breaks on purpose, with the reasons."""
+    if spec.pod.cpu_limit is None:
+        yield "CKV_K8S_11", "A CPU limit would throttle the server; it has a request instead."
+    yield PULLED_ONCE
+    yield "CKV_K8S_40", "999 is the user redis of the official images, and owns existing data."
+    images = (specs.engine_image(spec), spec.monitoring.exporter.image)
+    if any("@" not in image for image in images):
+        yield "CKV_K8S_43", "Each tag is one release; engine.image accepts a digest."
+    if spec.access.password_secret:
+        yield (
+            "CKV_K8S_35",
+            "redis-cli in the container reads REDISCLI_AUTH; the server does not keep it.",
+        )
+    if not spec.access.network_policy:
+        yield "CKV2_K8S_6", "Set access.networkPolicy to restrict access; verify warns about it."
+
+
+USER = 999
+"""User and group of the server's files: `redis` in the Debian images of Redis and Valkey."""
+
+EXPORTER_CPU, EXPORTER_MEMORY, EXPORTER_LIMIT = "10m", "32Mi", "128Mi"
+"""Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod."""
+
+EXPORTER_CPU_LIMIT = "200m"
+"""The exporter's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
+
+START_PERIOD = 1
+"""Seconds between two startup probes."""
+
+UNREADY_PROBES = 3
+"""Failed probes in a row until the pod is unready. Not 1, since `apply` replaces such a pod."""
+
+EXPORTER_DEFAULT_PORT = 9121
+"""The exporter's port in a pod if the spec has port 0 (any free port), which only `up` supports."""
+
+STEADY_SECONDS = 12
+"""`minReadySeconds` with Sentinel. Sentinels discover replicas every 10 s, so a replaced pod can be
+promoted before the rollout takes down the next one."""
+
+CONFIG_DIGEST = "sturdis/config-digest"
+STARTUP_BUDGET = "sturdis/startup-budget"
+"""Annotations: the digest of the pod's configuration, and how its startup timeout was computed."""
+
+
+def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
+    """Return the StatefulSet.
+
+    Args:
+        spec: The deployment's spec.
+        config: Its ConfigMap; the pod is replaced when that changes. None: the profile is plain.
+    """
+    annotations: dict[str, str] = {}
+    pod_annotations = spec.annotations
+    if config is not None:
+        annotations = {STARTUP_BUDGET: _budget_in_words(spec)} | scanner_annotations(
+            broken_rules(spec)
+        )
+        pod_annotations = {CONFIG_DIGEST: config_digest(config)} | pod_annotations
+    return manifests.STATEFUL_SET.manifest(
+        metadata=metadata.meta(spec, spec.name, annotations=annotations),
+        spec={
+            "replicas": len(metadata.pod_numbers(spec)),
+            **({"minReadySeconds": STEADY_SECONDS} if metadata.is_replicated(spec) else {}),
+            "serviceName": metadata.headless_name(spec),
+            "selector": {"matchLabels": metadata.selector(spec)},
+            # with OrderedReady, a pod that cannot start would block the change that repairs it
+            "podManagementPolicy": "Parallel",
+            "updateStrategy": {"type": "RollingUpdate"},
+            "persistentVolumeClaimRetentionPolicy": {
+                "whenDeleted": "Retain",
+                "whenScaled": "Retain",
+            },
+            "template": {
+                "metadata": {
+                    "labels": metadata.labels(spec) | spec.labels,
+                    **({"annotations": pod_annotations} if pod_annotations else {}),
+                },
+                "spec": _pod(spec, config),
+            },
+            **({} if spec.storage.existing_claim else _claim_templates(spec)),
+        },
+    )
+
+
+def has_start_script(manifest: Manifest) -> bool:
+    """Return whether the server of a pod or StatefulSet is started by the full profile's script."""
+    script = f"{metadata.CONFIG_FOLDER}/{START}"
+    return any(script in word for word in _command_words(manifest))
+
+
+def loads_twice(manifest: Manifest) -> bool:
+    """Return whether a pod or StatefulSet loads a torn file once before it serves."""
+    return any(plain.SOCKET in word for word in _command_words(manifest))
+
+
+def survives_torn_write(manifest: Manifest) -> bool:
+    """Return whether the server of a pod or StatefulSet never leaves a transaction open."""
+    return loads_twice(manifest) or has_start_script(manifest)
+
+
+def _command_words(manifest: Manifest) -> Iterator[str]:
+    for container in manifest["spec"].get("template", manifest)["spec"]["containers"]:
+        yield from container.get("command") or ()
+
+
+def exporter_port(spec: Spec) -> int:
+    """Return the port of /metrics in the pod."""
+    return spec.monitoring.exporter.port or EXPORTER_DEFAULT_PORT
+
+
+def _pod(spec: Spec, config: Manifest | None) -> Manifest:
+    volumes = [] if config is None else own_volumes(spec, config["metadata"]["name"])
+    if secret := spec.access.tls_secret:
+        volumes.append({"name": "tls", "secret": {"secretName": secret, "defaultMode": 0o440}})
+    if claim := spec.storage.existing_claim:
+        volumes.append({"name": "data", "persistentVolumeClaim": {"claimName": claim}})
+    return {
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": metadata.is_replicated(spec),
+        "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
+        "securityContext": run_as(USER, owns_volume=True),
+        **({"initContainers": [restore_container(spec)]} if spec.archive.store else {}),
+        "containers": [
+            _redis(spec),
+            *([_sentinel(spec)] if metadata.is_replicated(spec) else []),
+            _exporter(spec),
+        ],
+        **({"volumes": volumes} if volumes else {}),
+        **({"affinity": replication.apart(spec)} if metadata.is_replicated(spec) else {}),
+        **placement(spec.pod, lost_node_seconds=spec.pod.lost_node_seconds),
+    }
+
+
+def own_volumes(spec: Spec, config: str) -> list[Manifest]:
+    """Return the volumes for the server's ConfigMap and, if needed, for its runtime files."""
+    volumes: list[Manifest] = [{"name": "config", "configMap": {"name": config}}]
+    if spec.access.password_secret or spec.access.tls_secret:
+        # in memory, since it contains digests of passwords
+        volumes.append({"name": "run", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
+    return volumes
+
+
+def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
+    """Return a pod's security context, which Pod Security `restricted` admits."""
+    # OnRootMismatch would skip files that another user wrote into a volume of the right group.
+    # The volume has only a few files, so visiting them all costs nothing.
+    owner = {"fsGroup": user, "fsGroupChangePolicy": "Always"} if owns_volume else {}
+    return {
+        "runAsNonRoot": True,
+        "runAsUser": user,
+        "runAsGroup": user,
+        **owner,
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+
+
+def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
+    """Return the fields of a pod that say where it may run; those without a value are left out."""
+    # Of several tolerations that match a taint, the first one counts.
+    tolerations = (*_lost_node_tolerations(lost_node_seconds), *pod.tolerations)
+    fields = {
+        "nodeSelector": pod.node_selector,
+        "tolerations": [msgspec.to_builtins(toleration) for toleration in tolerations],
+        "affinity": pod.affinity,
+        "priorityClassName": pod.priority_class,
+        "imagePullSecrets": [{"name": secret} for secret in pod.pull_secrets],
+    }
+    return {key: value for key, value in fields.items() if value}
+
+
+UNREACHABLE = "node.kubernetes.io/unreachable"
+"""The taint of a node that has stopped reporting."""
+
+
+def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
+    if seconds is not None:
+        for taint in ("node.kubernetes.io/not-ready", UNREACHABLE):
+            yield Toleration(taint, "Exists", effect="NoExecute", toleration_seconds=seconds)
+
+
+def _cores(quantity: str | float) -> str:
+    """Return cores as the API server writes them, so that they do not show as drift."""
+    cores, rest = divmod(specs.millicores(quantity), 1000)
+    return f"{specs.millicores(quantity)}m" if rest else str(cores)
+
+
+def cpu_limit(spec: Spec, cores: str | float | None) -> Manifest:
+    """Return a container's CPU limit; none unless the spec has one for the server."""
+    return {} if spec.pod.cpu_limit is None or cores is None else {"cpu": _cores(cores)}
+
+
+def _redis(spec: Spec) -> Manifest:
+    limit = units.canonical_bytes(specs.memory_limit(spec))
+    mounts: list[Manifest] = [{"name": "data", "mountPath": metadata.DATA_FOLDER}]
+    is_plain = metadata.is_plain(spec)
+    if is_plain:
+        command = plain.command(spec, _setup(spec))
+    else:
+        command = ["sh", f"{metadata.CONFIG_FOLDER}/{START}"]
+        mounts.append(_config_mount())
+    ports = [{"name": "redis", "containerPort": REDIS_PORT}]
+    if spec.access.tls_secret:
+        mounts.append({"name": "tls", "mountPath": metadata.TLS_FOLDER, "readOnly": True})
+        ports.append({"name": "redis-tls", "containerPort": TLS_PORT})
+    if not is_plain and (spec.access.password_secret or spec.access.tls_secret):
+        mounts.append({"name": "run", "mountPath": metadata.RUN_FOLDER})
+    variables = _passwords(spec)
+    hooks: Manifest = {}
+    if metadata.is_replicated(spec):
+        variables += replication.variables(spec)
+        stop = ["sh", f"{metadata.CONFIG_FOLDER}/{hand_over.STOP}"]
+        hooks = {"lifecycle": {"preStop": {"exec": {"command": stop}}}}
+    return {
+        "name": "redis",
+        "image": specs.engine_image(spec),
+        "command": command,
+        **({"env": variables} if variables else {}),
+        "ports": ports,
+        "resources": {
+            "requests": {"cpu": _cores(spec.pod.cpu), "memory": limit},
+            "limits": {**cpu_limit(spec, spec.pod.cpu_limit), "memory": limit},
+        },
+        "securityContext": confined(),
+        **_probes(spec),
+        **hooks,
+        "volumeMounts": mounts,
+        # so that `kubectl describe` shows why a start was refused
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _passwords(spec: Spec) -> list[Manifest]:
+    secret = spec.access.password_secret
+    if secret is None:
+        return []
+    return [
+        *(from_secret(user.variable, secret, key) for key, user in redis_conf.OWNERS.items()),
+        from_secret("PREVIOUS_PASSWORD", secret, metadata.PREVIOUS_KEY, optional=True),
+    ]
+
+
+def _sentinel(spec: Spec) -> Manifest:
+    """Return the container of a sentinel, whose configuration is on the server's volume."""
+    period = round(liveness.PROBE_SECONDS)
+    probes = {
+        what: {"exec": {"command": [*_probe(spec, what)["exec"]["command"], f"{SENTINEL_PORT}"]}}
+        for what in ("alive", "ready")
+    }
+    return {
+        "name": SENTINEL,
+        "image": specs.engine_image(spec),
+        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{SENTINEL}.sh"],
+        "env": [*_passwords(spec), *replication.variables(spec)],
+        "ports": [{"name": "sentinel", "containerPort": SENTINEL_PORT}],
+        "resources": {
+            "requests": {"cpu": EXPORTER_CPU, "memory": EXPORTER_MEMORY},
+            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
+        },
+        "securityContext": confined(),
+        "readinessProbe": probes["ready"] | {"periodSeconds": 2, "timeoutSeconds": period},
+        "livenessProbe": probes["alive"]
+        | {"periodSeconds": period, "timeoutSeconds": period}
+        | {"failureThreshold": liveness.SILENT_PROBES},
+        "volumeMounts": [
+            {"name": "data", "mountPath": metadata.DATA_FOLDER},
+            _config_mount(),
+            {"name": "run", "mountPath": metadata.RUN_FOLDER},
+        ],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def restore_container(spec: Spec) -> Manifest:
+    """Return the init container that restores an empty volume from the archive."""
+    inherited = ("image", "env", "resources", "securityContext", "volumeMounts")
+    server = {key: value for key, value in _redis(spec).items() if key in inherited}
+    return {
+        "name": metadata.RESTORING,
+        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{RESTORE}"],
+        **server,
+        "ports": [{"name": "restore", "containerPort": RESTORE_PORT}],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+
+
+def _probes(spec: Spec) -> Manifest:
+    """Return the probes, which read the reply: docs/decisions/supervision.md#probes."""
+    period = round(liveness.PROBE_SECONDS)
+    timeout = {"timeoutSeconds": period}
+    attempts = math.ceil(_budget(spec) / START_PERIOD)
+    liveness_failures = liveness.silent_probes(specs.longest_script(spec))
+    # A replica counts as started even while it has no master to sync from.
+    startup_check, readiness_period = (
+        ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
+    )
+    return {
+        "startupProbe": _probe(spec, startup_check)
+        | {"periodSeconds": START_PERIOD, **timeout, "failureThreshold": attempts},
+        "livenessProbe": _probe(spec, "alive")
+        | {"periodSeconds": period, **timeout, "failureThreshold": liveness_failures},
+        "readinessProbe": _probe(spec, "ready")
+        | {"periodSeconds": readiness_period, **timeout, "failureThreshold": UNREADY_PROBES},
+    }
+
+
+def _probe(spec: Spec, check: str) -> Manifest:
+    if metadata.is_plain(spec):
+        return {"exec": {"command": plain.probe(spec, check)}}
+    script = f"{metadata.CONFIG_FOLDER}/{PROBE}"
+    return {"exec": {"command": ["sh", script, check]}}
+
+
+def _budget(spec: Spec) -> float:
+    return liveness.start_budget(specs.maxmemory(spec))
+
+
+def _budget_in_words(spec: Spec) -> str:
+    return (
+        f"max({liveness.START_SECONDS:.0f} s, {liveness.START_MARGIN} x maxmemory "
+        f"{specs.maxmemory(spec)} B / "
+        f"{liveness.LOAD_BYTES_PER_SECOND} B/s) = {math.ceil(_budget(spec))} s"
+    )
+
+
+def _exporter(spec: Spec) -> Manifest:
+    port = exporter_port(spec)
+    variables: list[Manifest] = [
+        {"name": "REDIS_ADDR", "value": f"redis://localhost:{REDIS_PORT}"},
+        {"name": "REDIS_EXPORTER_WEB_LISTEN_ADDRESS", "value": f":{port}"},
+        # /scrape?target= would send its password to whoever asks; releases before 1.83 have it
+        {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
+    ]
+    has_scripts = not metadata.is_plain(spec)
+    if has_scripts:
+        scripts = [pod_scripts.EVERY_QUEUE, *([pod_scripts.FILE] if spec.monitoring.queues else [])]
+        paths = ",".join(f"{metadata.CONFIG_FOLDER}/{script}" for script in scripts)
+        variables.append({"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"})
+        variables.append({"name": "REDIS_EXPORTER_SCRIPT", "value": paths})
+    if secret := spec.access.password_secret:
+        variables.append({"name": "REDIS_USER", "value": "exporter"})
+        variables.append(from_secret("REDIS_PASSWORD", secret, metadata.EXPORTER_KEY))
+    return {
+        "name": "redis-exporter",
+        "image": spec.monitoring.exporter.image,
+        "env": variables,
+        "ports": [{"name": "metrics", "containerPort": port}],
+        "resources": {
+            "requests": {"cpu": EXPORTER_CPU, "memory": EXPORTER_MEMORY},
+            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
+        },
+        "securityContext": confined(),
+        **({"volumeMounts": [_config_mount()]} if has_scripts else {}),
+        # Only checks that it listens: an exporter that hangs must not make the pod unready.
+        "readinessProbe": {"tcpSocket": {"port": "metrics"}, "periodSeconds": 2},
+        "livenessProbe": {
+            "httpGet": {"path": "/health", "port": "metrics"},
+            "periodSeconds": 10,
+            "timeoutSeconds": 5,
+            "failureThreshold": 6,
+        },
+    }
+
+
+def confined() -> Manifest:
+    """Return a container's security context: no privileges, and a read-only root file system."""
+    return {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+
+
+def _config_mount() -> Manifest:
+    return {"name": "config", "mountPath": metadata.CONFIG_FOLDER, "readOnly": True}
+
+
+def from_secret(variable: str, secret: str, key: str, *, optional: bool = False) -> Manifest:
+    """Return an environment variable with the value of a key of a Secret."""
+    source = {"name": secret, "key": key} | ({"optional": True} if optional else {})
+    return {"name": variable, "valueFrom": {"secretKeyRef": source}}
+
+
+def _claim_templates(spec: Spec) -> Manifest:
+    """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
+    class_name = specs.storage_class(spec)
+    template = manifests.CLAIM.manifest(
+        metadata={"name": "data", "labels": metadata.selector(spec)},
+        spec={
+            "accessModes": ["ReadWriteOnce"],
+            **({"storageClassName": class_name} if class_name else {}),
+            "volumeMode": "Filesystem",
+            "resources": {"requests": {"storage": units.canonical_bytes(specs.storage_size(spec))}},
+        },
+    )
+    return {"volumeClaimTemplates": [template]}

@@ -1,0 +1,114 @@
+"""Writes YAML that every parser reads the same way.
+
+YAML 1.1 and 1.2 read some plain words differently, such as `yes`, `1e3` and `0o7`. Strings are
+therefore quoted unless both versions read them as strings.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, cast
+
+import yaml
+
+from sturdis.model.render import plain
+
+_PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./@+-]*(:[A-Za-z0-9_./@+-]+)*")
+"""Words that are strings in every version of YAML, except for `_RESERVED`."""
+
+_RESERVED = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null", "nan", "inf"})
+"""Words, in lower case, that some version reads as a boolean, a number or null."""
+
+_ENDLESS = 1 << 30
+"""Width for folding lines: they are never folded, so that a text search finds everything."""
+
+
+Dumper = type[yaml.SafeDumper] | type[yaml.CSafeDumper]
+
+
+def writer_of(dumper: Dumper) -> Dumper:
+    """Return a subclass that quotes strings as described above, and writes no aliases."""
+
+    class Writer(dumper):  # type: ignore[misc, valid-type]
+        def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002  the library's signature
+            return True
+
+    Writer.add_representer(str, _string)
+    return Writer
+
+
+def _string(writer: Any, text: str) -> yaml.ScalarNode:
+    style = None
+    if "\n" in text:
+        style = "|"
+    elif not _PLAIN.fullmatch(text) or text.lower() in _RESERVED:
+        style = '"'
+    return cast("yaml.ScalarNode", writer.represent_scalar("tag:yaml.org,2002:str", text, style))
+
+
+_WRITER = writer_of(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
+"""Uses libyaml if available: the same output in a tenth of the time."""
+
+
+_QUANTITY_OR_OPTION = re.compile(r'[0-9]+([KMGT]i|[ms])|--?[a-z][a-z-]*( [A-Za-z0-9_./"-]+)?')
+"""Further strings that need no quotes: `1Gi`, `30s`, `--appendonly yes`."""
+
+_INLINE_WIDTH = 60
+"""Longest list or mapping of scalars that the compact style puts on one line, in characters."""
+
+
+def _compact_string(writer: Any, text: str) -> yaml.ScalarNode:
+    node = _string(writer, text)
+    if _QUANTITY_OR_OPTION.fullmatch(text):
+        node.style = None
+    elif '"' in text and "'" not in text and text.isprintable():
+        node.style = "'"
+    return node
+
+
+def _fits_one_line(items: list[Any]) -> bool:
+    if any(isinstance(item, dict | list | tuple) for item in items):
+        return False
+    line = ", ".join(map(str, items))
+    return len(line) <= _INLINE_WIDTH and line.isprintable()
+
+
+def _compact_list(writer: Any, items: list[Any]) -> Any:
+    return writer.represent_sequence("tag:yaml.org,2002:seq", items, _fits_one_line(items))
+
+
+def _compact_mapping(writer: Any, mapping: dict[str, Any]) -> Any:
+    is_inline = _fits_one_line([*mapping, *mapping.values()])
+    return writer.represent_mapping("tag:yaml.org,2002:map", mapping, is_inline)
+
+
+_COMPACT_WRITER = writer_of(_WRITER)
+_COMPACT_WRITER.add_representer(str, _compact_string)
+_COMPACT_WRITER.add_representer(list, _compact_list)
+_COMPACT_WRITER.add_representer(dict, _compact_mapping)
+
+
+def document(
+    value: Mapping[str, Any] | list[Any],
+    comment: str = "",
+    *,
+    writer: Dumper = _WRITER,
+    compact: bool = False,
+) -> str:
+    """Return a document, with its keys in their order and an optional comment above.
+
+    `compact` writes as people do: short collections on one line, fewer quotes, and comments.
+    """
+    if compact:
+        writer = _COMPACT_WRITER
+    text = yaml.dump(
+        value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_ENDLESS,
+        default_flow_style=False,
+    )  # fmt: skip
+    if compact:
+        text = plain.commented(text)
+    return f"# {comment}\n{text}" if comment else text
+
+
+def stream(values: Iterable[Mapping[str, Any]], *, compact: bool = False) -> str:
+    """Return several documents as one text for kubectl."""
+    return "---\n".join(document(value, compact=compact) for value in values)

@@ -1,0 +1,591 @@
+"""Redis and Valkey releases: which are tested, their defects, and which data they can read."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
+from typing import Literal, get_args
+
+from msgspec import Struct
+
+from sturdis.errors import DataError, ServerError
+from sturdis.model import formats
+from sturdis.text.invocation import sturdis
+
+HEAD_BYTES = 4096
+"""Bytes to read of an RDB for its creation time and key count; its header takes about 100."""
+
+_MAGIC = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
+_MAGIC_BYTES = 9
+_FIELD, _SIZES, _DATABASE, _END = 0xFA, 0xFB, 0xFE, 0xFF
+_NUMBER_BYTES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+
+
+class Format(Struct, frozen=True):
+    """The format of an RDB, from its first nine bytes."""
+
+    magic: Literal["REDIS", "VALKEY"]
+    version: int
+
+    def __str__(self) -> str:
+        return f"{self.magic}{self.version:0{_MAGIC_BYTES - len(self.magic)}}"
+
+
+def format_of(head: bytes) -> Format | None:
+    """Return the format from a file's first bytes; None: it is not an RDB."""
+    match = _MAGIC.fullmatch(head[:_MAGIC_BYTES])
+    if match is None or match.end() != _MAGIC_BYTES:
+        return None
+    return Format("REDIS" if match[1] == b"REDIS" else "VALKEY", int(match[2]))
+
+
+def is_empty(head: bytes) -> bool:
+    """Return whether an RDB that begins with `head` contains no key and no function."""
+    at = _skip_aux_fields(head)
+    return at is not None and head[at : at + 1] == bytes((_END,))
+
+
+def count_keys(head: bytes) -> int | None:
+    """Return how many keys an RDB has in its first database; None: `head` does not say."""
+    at = _skip_aux_fields(head)
+    following = b"" if at is None else head[at : at + 1]
+    if at is None or following != bytes((_DATABASE,)):
+        return 0 if following == bytes((_END,)) else None
+    _number, at = _length(head, at + 1)
+    return _length(head, at + 1)[0] if head[at : at + 1] == bytes((_SIZES,)) else None
+
+
+def _skip_aux_fields(head: bytes) -> int | None:
+    at: int | None = _MAGIC_BYTES if format_of(head) else None
+    while at is not None and head[at : at + 1] == bytes((_FIELD,)):
+        name_end = _skip_string(head, at + 1)
+        at = None if name_end is None else _skip_string(head, name_end)
+    return at
+
+
+def _length(head: bytes, at: int) -> tuple[int, int]:
+    """Decode the RDB length at offset `at`; return it and the offset after it."""
+    kind, first = divmod(head[at], 0x40) if at < len(head) else (0, 0)
+    size = {0: 0, 1: 1}.get(kind, 8 if first else 4)
+    rest = int.from_bytes(head[at + 1 : at + 1 + size], "big")
+    return rest + (first << 8 * size if kind <= 1 else 0), at + 1 + size
+
+
+def created(head: bytes) -> int | None:
+    """Return when an RDB was created, in seconds since 1970; None: `head` does not say."""
+    at: int | None = _MAGIC_BYTES if format_of(head) else None
+    while at is not None and head[at : at + 1] == bytes((_FIELD,)):
+        name_end = _skip_string(head, at + 1)
+        at = None if name_end is None else _skip_string(head, name_end)
+        if at is not None and name_end is not None and head[:name_end].endswith(b"\x05ctime"):
+            return int.from_bytes(head[name_end + 1 : at], "little")
+    return None
+
+
+def _skip_string(head: bytes, at: int) -> int | None:
+    """Return the offset after an integer or a string under 64 bytes, as AUX fields hold."""
+    first = head[at] if at < len(head) else 0x80
+    if first in _NUMBER_BYTES:
+        return at + 1 + _NUMBER_BYTES[first]
+    return at + 1 + first if first < 0x40 else None  # noqa: PLR2004  two bits say that it is short
+
+
+LOADING_FAILED = (
+    "reading the append only file|RDB (?:checksum|reading|preamble)|rdb file reading failure"
+    "|loading DB"
+)
+"""Pattern of the log lines with which the tested servers exit on damaged data."""
+
+
+def ends_whole(tail: bytes) -> bool:
+    """Return whether an RDB ends with its end mark and eight bytes of checksum.
+
+    The server verifies the checksum when it loads the file.
+    """
+    return tail[-9:-8] == bytes((_END,))
+
+
+Product = Literal["redis", "valkey"]
+Version = tuple[int, int, int]
+
+TESTED: dict[Product, tuple[tuple[int, int], ...]] = {
+    "redis": ((6, 2), (7, 0), (7, 2), (7, 4), (8, 0), (8, 8)),
+    "valkey": ((8, 1), (9, 1)),
+}
+"""Releases of the test matrix: docs/decisions/servers.md#releases."""
+
+OLDEST: Version = (7, 0, 0)
+"""First Redis with the multi-part append-only file, which every Valkey has."""
+
+NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
+    "redis": (
+        ((6, 2), 9), ((7, 0), 10), ((7, 2), 11), ((7, 4), 12), ((8, 0), 12), ((8, 2), 12),
+        ((8, 4), 12), ((8, 6), 13), ((8, 8), 14), ((8, 10), 15),
+    ),
+    "valkey": (((7, 2), 11), ((8, 0), 11), ((8, 1), 11), ((9, 0), 80), ((9, 1), 80)),
+}  # fmt: skip
+"""The release lines that the tables cover, and the newest RDB version that each writes and reads:
+docs/decisions/servers.md#releases."""
+
+NEWEST_SHARED_RDB = 11
+"""Newest RDB version of Redis that Valkey reads: docs/decisions/servers.md#releases."""
+
+NEWEST_RELAXED_RDB = 12
+"""Newest RDB version of Redis whose streams Valkey 9 reads with `rdb-version-check relaxed`."""
+
+_VERSION_LINE = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
+
+
+def newest_known_line(product: Product) -> tuple[int, int]:
+    """Return the major and minor version of the last release line that the tables cover."""
+    line, _rdb_version = NEWEST_RDB[product][-1]
+    return line
+
+
+class Release(Struct, frozen=True):
+    """A release of one of the products."""
+
+    product: Product
+    version: Version
+
+    def __str__(self) -> str:
+        return f"{self.product} {dotted(self.version)}"
+
+    @property
+    def tested(self) -> bool:
+        """Whether its release is in the test matrix."""
+        return self.version[:2] in TESTED[self.product]
+
+    @property
+    def known(self) -> bool:
+        """Whether the tables of formats, defects and vulnerabilities cover its release line."""
+        return self.version[:2] in dict(NEWEST_RDB[self.product])
+
+    @property
+    def newer_than_tables(self) -> bool:
+        """Whether its release line came after all those that the tables cover."""
+        return self.version[:2] > newest_known_line(self.product)
+
+    @property
+    def too_old(self) -> bool:
+        """Whether it lacks the multi-part append-only file."""
+        return self.version < OLDEST
+
+
+class Server(Release, frozen=True):
+    """A server binary: its release and its path."""
+
+    path: str
+
+    @property
+    def release(self) -> Release:
+        """The product and version, without the path."""
+        return Release(self.product, self.version)
+
+
+class OfferOrigin(Enum):
+    """How a server was found, in order of preference."""
+
+    ASKED = "named with --server"
+    RECORDED = "the one this data folder was last used with"
+    COMPATIBLE = "reads this data folder, whose own release is not installed"
+    ON_PATH = "on PATH, a tested release"
+    EMBEDDED = "embedded, because no tested server is on PATH"
+    ADOPTED = "already running, left by an `up` that was killed"
+
+
+class Offer(Struct, frozen=True):
+    """A candidate server binary, and how it was found."""
+
+    origin: OfferOrigin
+    server: Server
+
+
+class ServerRecord(Struct, frozen=True):
+    """The server that a data folder was last used with.
+
+    It names no program: anyone who can write to the folder would choose what is executed.
+    """
+
+    server: Release
+    embedded: bool
+    format: int = formats.FIRST
+
+
+def parse_version_line(text: str, path: str) -> Server | None:
+    """Parse the output of `redis-server --version`; None: it is neither Redis nor Valkey."""
+    match = _VERSION_LINE.search(text)
+    if match is None:
+        return None
+    major, minor, patch = (int(part) for part in match["version"].split("."))
+    product: Product = "redis" if match["product"] == "Redis" else "valkey"
+    return Server(product, (major, minor, patch), path)
+
+
+OTHERS = {"dragonfly_version": "dragonfly", "keydb_version": "keydb"}
+"""Fields of INFO that identify servers that call themselves Redis."""
+
+
+SILENT_EVENTS: Version = (1, 40, 1)
+"""Last Dragonfly that answers a blocked XREAD wrongly in RESP3."""
+
+
+def other_product(info: Mapping[str, str]) -> str:
+    """Return the product if it only imitates Redis, as `dragonfly df-v1.40.1`; else empty."""
+    return next((f"{name} {info[field]}" for field, name in OTHERS.items() if field in info), "")
+
+
+def is_dragonfly(info: Mapping[str, str]) -> bool:
+    """Return whether a server is a Dragonfly: without a fork and without an append-only file."""
+    return "dragonfly_version" in info
+
+
+def told(info: Mapping[str, str]) -> tuple[Product, str]:
+    """Return the product and release in the fields of INFO, such as 7.0.15."""
+    product: Product = "valkey" if "valkey_version" in info else "redis"
+    return product, info.get(f"{product}_version", "")
+
+
+def release_of(product: str, version: str) -> Release | None:
+    """Parse a product and a version such as `7.0.15`; None: either is something else."""
+    match = re.fullmatch(r"(\d{1,4})\.(\d{1,4})\.(\d{1,4})", version)
+    name = next((name for name in get_args(Product) if name == product), None)
+    if name is None or match is None:
+        return None
+    return Release(name, (int(match[1]), int(match[2]), int(match[3])))
+
+
+def parse_release(text: str) -> Release | None:
+    """Parse a release as it is printed, such as `redis 7.0.15`; None: it is something else."""
+    product, _space, version = text.partition(" ")
+    return release_of(product, version)
+
+
+def dotted(version: Version) -> str:
+    """Return a version as text, such as 7.0.15."""
+    return ".".join(map(str, version))
+
+
+def choose(offers: Iterable[Offer]) -> Offer:
+    """Return the first suitable offer; they must be in order of preference.
+
+    A server that was only found on PATH must be in the test matrix. One that the user named, that
+    the data folder was used with, or that is embedded need not be.
+
+    Raises:
+        ServerError: `server.too_old` for a server that the user named; `server.missing`: none is
+            suitable.
+    """
+    rejected = []
+    for offer in offers:
+        server = offer.server
+        if offer.origin is not OfferOrigin.ON_PATH:
+            if server.too_old:
+                raise ServerError(
+                    "server.too_old",
+                    f"{server} at {server.path} is too old",
+                    why="before Redis 7.0 the append-only file was a single file",
+                    do="--server PATH, with Redis 7.0 or newer, or any Valkey",
+                )
+            return offer
+        if server.tested and not server.too_old:
+            return offer
+        rejected.append(
+            f"{server} at {server.path} is {'too old' if server.too_old else 'untested'}"
+        )
+    raise ServerError(
+        "server.missing",
+        "no suitable server was found",
+        why="; ".join(rejected) or "none on PATH, and no embedded one for this machine",
+        do="install redis-server (Debian: apt install redis-server; Alpine: apk add redis; "
+        "macOS: brew install redis), or choose one with --server PATH",
+    )
+
+
+def can_read(server: Release, written_by: Release) -> bool:
+    """Return whether `server` can read every file that `written_by` may have written.
+
+    The base of the append-only file is an RDB, and servers read formats up to their own
+    (`NEWEST_RDB`); Valkey reads those of Redis up to 7.2: docs/decisions/servers.md#releases.
+    """
+    if server.product == written_by.product:
+        return server.version[:2] >= written_by.version[:2]
+    return server.product == "valkey" and written_by.version[:2] <= (7, 2)
+
+
+def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
+    """Raise `data.newer_server` if `server` cannot read a folder last used with `record`."""
+    if record is None or can_read(server, record.server):
+        return
+    raise DataError(
+        "data.newer_server",
+        f"{server} cannot read what {record.server} wrote in this folder",
+        why="the base of the append-only file is in a format of the newer or other product",
+        do=f"{sturdis()} up --server PATH, with {record.server} or a newer {record.server.product}",
+    )
+
+
+def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> bool:
+    """Return whether `follower` can replicate from `leader`.
+
+    Redis sends its newest format, Valkey one that Redis 7.2 reads, whatever it writes to its own
+    files: docs/decisions/migrate.md#replication.
+
+    Args:
+        follower: The server that loads.
+        leader: The server that sends.
+        relaxed: Whether `rdb-version-check relaxed` may be set, which Valkey has since 9.0.
+    """
+    if follower.product == leader.product and follower.version[:2] >= leader.version[:2]:
+        return True
+    if leader.product == "valkey":
+        return reads(follower, Format("REDIS", NEWEST_SHARED_RDB))
+    sent = dict(NEWEST_RDB["redis"]).get(leader.version[:2])
+    if sent is None or not leader.tested:  # it may replicate commands that the follower lacks
+        return False
+    can_relax = relaxed and follower.product == "valkey" and follower.version >= (9, 0, 0)
+    return (can_relax and sent <= NEWEST_RELAXED_RDB) or reads(follower, Format("REDIS", sent))
+
+
+def accepts_dump(target: Release, source: Release) -> bool:
+    """Return whether RESTORE on `target` is known to accept the output of DUMP on `source`."""
+    if target.product == source.product and target.version[:2] >= source.version[:2]:
+        return True
+    version = dict(NEWEST_RDB[source.product]).get(source.version[:2])
+    if version is None or (source.product == "valkey" and version > NEWEST_SHARED_RDB):
+        return False
+    return reads(target, Format("REDIS", version))
+
+
+def reads(server: Release, base: Format) -> bool:
+    """Return whether `server` can read an RDB, such as the base of an AOF, in this format.
+
+    A release that is newer than all of `NEWEST_RDB` may try.
+    """
+    valkeys_own = base.magic == "VALKEY"
+    if valkeys_own and server.product != "valkey":
+        return False
+    known = NEWEST_RDB[server.product]
+    if server.newer_than_tables and (valkeys_own or server.product == "redis"):
+        return True
+    newest = max((rdb for release, rdb in known if release <= server.version[:2]), default=0)
+    if server.product == "valkey" and not valkeys_own:
+        newest = min(newest, NEWEST_SHARED_RDB)
+    return base.version <= newest
+
+
+def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> None:
+    """Raise `data.newer_server` if `server` cannot read a base; None: the base is not an RDB."""
+    if base is None or reads(server, base):
+        return
+    product = "valkey" if base.magic == "VALKEY" else "redis"
+    raise DataError(
+        "data.newer_server",
+        f"{server} cannot read the append-only file in {folder}",
+        why=f"its base was written by a newer server, or by another product: its format is {base}",
+        do=f"{sturdis()} up --server PATH, with the {product} that wrote it or a newer one",
+    )
+
+
+_TAG = re.compile(r"v?(?P<major>\d{1,4})\.(?P<minor>\d{1,4})(?:\.(?P<patch>\d{1,4}))?(?:[-_.].*)?")
+
+
+class MoveVerdict(Enum):
+    """Whether a change of servers is possible."""
+
+    ALLOWED = "allowed"
+    FORBIDDEN = "forbidden"
+    UNKNOWN = "unknown"
+
+
+class ServerMove(Struct, frozen=True):
+    """A change from one server to another on the same data."""
+
+    verdict: MoveVerdict
+    why: str = ""
+    """The reason or a caveat, in one line; may be empty."""
+    one_way: bool = False
+    """Whether the old server could not read what the new one writes."""
+
+
+def server_of(image: str) -> Server | None:
+    """Return the server in an image by its name and tag; None: they do not say."""
+    name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
+    product = next((candidate for candidate in get_args(Product) if candidate == name), None)
+    match = _TAG.fullmatch(tag)
+    if product is None or match is None:
+        return None
+    version = (int(match["major"]), int(match["minor"]), int(match["patch"] or 0))
+    return Server(product, version, image)
+
+
+def judge(old: str, new: str, *, running: Server | None = None) -> ServerMove:
+    """Return whether the new image may be used with the old one's data.
+
+    Args:
+        old: The image that last wrote the data.
+        new: The image that would read it.
+        running: The old server by its INFO; None: judge by the image's tag.
+    """
+    if old == new:
+        return ServerMove(MoveVerdict.ALLOWED)
+    before, after = running or server_of(old), server_of(new)
+    if before is None or after is None:
+        unknown = old if before is None else new
+        return ServerMove(
+            MoveVerdict.UNKNOWN, f"the name {unknown} does not say which server it contains"
+        )
+    if not can_read(after, before):
+        return ServerMove(MoveVerdict.FORBIDDEN, f"{after} cannot read what {before} has written")
+    if can_read(before, after):
+        return ServerMove(MoveVerdict.ALLOWED)
+    why = f"there is no way back: {before} cannot read what {after} writes"
+    return ServerMove(MoveVerdict.ALLOWED, why, one_way=True)
+
+
+class Defect(Struct, frozen=True):
+    """A defect in the releases of one product."""
+
+    product: Product
+    first: Version
+    """The first release that is known to have the defect."""
+    fixed: Version | None
+    """The first release without the defect; None if it is not fixed yet."""
+    what: str
+    do: str
+    """Advice on how to avoid the defect."""
+    reference: str
+    """Project and number of the issue."""
+    costs_jobs: bool
+    """Whether the defect can make BullMQ lose acknowledged jobs."""
+    guarded: bool = False
+    """Whether Sturdis prevents it by checking the append-only file before each start."""
+
+
+_TORN = "if a crash cuts a transaction short, the second restart after it loses all later writes"
+_GUARD = f"use the Compose file or manifests of `{sturdis()} render`"
+
+TORN_FIXED = Release("valkey", (9, 1, 2))
+"""The first release that survives a torn transaction. No Redis does."""
+
+DEFECTS: Sequence[Defect] = (
+    Defect("redis", (6, 2, 0), OLDEST, _TORN, _GUARD, "valkey#4342", costs_jobs=True),
+    Defect("redis", (7, 0, 0), None, _TORN, _GUARD, "valkey#4342", costs_jobs=True, guarded=True),
+    Defect(
+        "valkey", (7, 2, 5), TORN_FIXED.version, _TORN, _GUARD, "valkey#4342",
+        costs_jobs=True, guarded=True,
+    ),
+    Defect(
+        "valkey", (8, 0, 1), None,
+        "WAITAOF answers before the fsync", "use appendfsync always where a write must be on disk",
+        "redis#13793", costs_jobs=False,
+    ),
+    Defect(
+        "valkey", (9, 0, 0), None,
+        "its check-aof rejects the base that it writes, and --fix empties it",
+        "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
+    ),
+)  # fmt: skip
+"""The known server defects, measured on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
+
+
+def of(product: Product, version: Version) -> tuple[Defect, ...]:
+    """Return the known defects of a release."""
+    return tuple(
+        defect
+        for defect in DEFECTS
+        if defect.product == product
+        and defect.first <= version
+        and (defect.fixed is None or version < defect.fixed)
+    )
+
+
+class Vulnerability(Struct, frozen=True):
+    """A vulnerability that lets clients run code on the server's machine."""
+
+    product: Product
+    name: str
+    """Its CVE id, or else its number in the project's tracker."""
+    fixed: Mapping[tuple[int, int], int | None]
+    """The first fixed patch number of each (major, minor); None if that line was never fixed."""
+    source: str
+
+
+VULNERABILITIES: Sequence[Vulnerability] = (
+    Vulnerability(
+        "redis", "CVE-2025-49844",
+        {(6, 2): 20, (7, 0): None, (7, 2): 11, (7, 4): 6, (8, 0): 4, (8, 2): 2},
+        "docker-library/official-images#20011",
+    ),
+    Vulnerability(  # later lines got this fix together with the next one
+        "redis", "CVE-2026-25243", {(6, 2): 22, (7, 0): None},
+        "docker-library/official-images#21383",
+    ),
+    Vulnerability(
+        "redis", "CVE-2026-23479",
+        {(7, 2): 14, (7, 4): 9, (8, 0): None, (8, 2): 6, (8, 4): 3, (8, 6): 3},
+        "docker-library/official-images#21383",
+    ),
+    Vulnerability(
+        "redis", "redis#15522",
+        {
+            (6, 2): 23, (7, 0): None, (7, 2): 15, (7, 4): 10, (8, 0): None, (8, 2): 8, (8, 4): 5,
+            (8, 6): 5, (8, 8): 1,
+        },
+        "docker-library/official-images#21922",
+    ),
+    Vulnerability(
+        "valkey", "CVE-2025-49844", {(7, 2): 11, (8, 0): 6, (8, 1): 4}, "BIT-valkey-2025-46818",
+    ),
+    Vulnerability(
+        "valkey", "CVE-2026-23479", {(7, 2): 13, (8, 0): 9, (8, 1): 7, (9, 0): 4},
+        "valkey#3631 to #3634",
+    ),
+    Vulnerability(
+        "valkey", "CVE-2026-63639", {(7, 2): 14, (8, 0): 10, (8, 1): 9, (9, 0): 5, (9, 1): 1},
+        "GHSA-mvcj-73cw-22m4",
+    ),
+)  # fmt: skip
+"""The known code-execution vulnerabilities: docs/decisions/servers.md#vulnerabilities.
+
+A known release line that an entry omits never had that vulnerability.
+"""
+
+RECOMMENDED: dict[Product, tuple[Version, ...]] = {
+    "redis": (
+        (6, 2, 24), (7, 2, 16), (7, 4, 11), (8, 2, 10), (8, 4, 6), (8, 6, 7), (8, 8, 3), (8, 10, 2),
+    ),
+    "valkey": ((7, 2, 17), (8, 0, 14), (8, 1, 13), (9, 0, 9), (9, 1, 5)),
+}  # fmt: skip
+"""The latest known patch of each maintained line, oldest line first."""
+
+
+def upgrade_for(release: Release) -> Release | None:
+    """Return the nearest recommended release that reads the data of `release`; None: none does."""
+    oldest = max(release.version, OLDEST)  # an older one would need a second upgrade
+    later = (version for version in RECOMMENDED[release.product] if version >= oldest)
+    return next((Release(release.product, version) for version in later), None)
+
+
+def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
+    """Return the known vulnerabilities of a release; for a line that is not `known`, none."""
+    line, patch = release.version[:2], release.version[2]
+    return tuple(
+        vulnerability
+        for vulnerability in VULNERABILITIES
+        if vulnerability.product == release.product
+        and line in vulnerability.fixed
+        and ((fixed := vulnerability.fixed[line]) is None or patch < fixed)
+    )
+
+
+DATABASES = 16
+"""How many databases a server has unless it is configured otherwise."""
+
+REDIS_PORT = 6379
+"""The standard port (IANA, service redis)."""
+
+TLS_PORT = 6380
+"""The usual port for TLS beside it."""
+
+SENTINEL_PORT = 26379
+"""The usual port of a sentinel."""

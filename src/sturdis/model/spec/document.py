@@ -1,0 +1,64 @@
+"""Reads the encoding and the `format` key, which all YAML files written by users share."""
+
+import codecs
+import re
+
+import yaml
+
+from sturdis.model import formats
+from sturdis.model.spec import yaml_lines
+from sturdis.model.spec.yaml_lines import Problem, Text
+
+KEY = "format"
+"""The optional top-level key with the file's format version."""
+
+_UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
+_VERSION = "[1-9][0-9]{0,8}"
+_VERSION_LINE = re.compile(rf"^\ufeff?{KEY}: +({_VERSION})\s*(?:#.*)?$", re.MULTILINE)
+
+
+def decode(content: bytes) -> str:
+    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark, as YAML allows.
+
+    Raises:
+        ValueError: It is neither; the message names the line.
+    """
+    encoding = "UTF-16" if content.startswith(_UTF_16_MARKS) else "UTF-8"
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        why = f"line {line}: not {encoding}: {error.reason} at byte {error.start}"
+        raise ValueError(why) from error
+
+
+def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
+    """Return the parsed text without its key `format`, and its problems.
+
+    Args:
+        text: The content of the file.
+        kind: The type of file, for messages: `spec`.
+        source: The name of the file, for messages.
+
+    Raises:
+        FormatError: `format.newer`, whatever else is wrong with the file for this release.
+    """
+    parsed, problems = yaml_lines.read(text, kind)
+    version = _version(parsed, text)
+    formats.require_known(f"the {kind} {source}", version or formats.FIRST)
+    if problems or not isinstance(parsed.plain, dict) or KEY not in parsed.plain:
+        return parsed, problems
+    if version is None:
+        what = f"{KEY}: it is the version of the file's format; write {formats.FIRST}, or remove it"
+        return parsed, [Problem(parsed.line((KEY,)), what)]
+    return Text({key: value for key, value in parsed.plain.items() if key != KEY}, parsed.node), []
+
+
+def _version(parsed: Text, text: str) -> int | None:
+    """Return the version that the file states; None: it states no valid one."""
+    if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more of YAML
+        line = _VERSION_LINE.search(text)
+        return int(line[1]) if line else None
+    written = next((str(value.value) for key, value in parsed.node.value if key.value == KEY), "")
+    return int(written) if re.fullmatch(_VERSION, written) else None

@@ -1,0 +1,252 @@
+"""Environments such as stage and prod, and how they differ from the base.
+
+An environment contains only differences, like a Kustomize overlay: mappings are merged, values and
+lists are replaced, and null removes a value of the base. The value that counts is the one written
+for the environment, else in the base, else the environment's default, else the general default:
+docs/decisions/spec.md#environments.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+from types import GenericAlias
+from typing import Annotated, Any, get_args, get_origin
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from sturdis.model import formats
+from sturdis.model import spec as specs
+from sturdis.model.spec import Section, Spec, document, forms
+from sturdis.model.spec.yaml_lines import Path, Text
+
+Tree = Mapping[str, Any]
+"""Nested mappings, as YAML gives them."""
+
+KEY = "environments"
+
+DEFAULTS: Mapping[str, Tree] = {
+    "stage": {"storage": {"size": "5Gi"}},
+    "prod": {"storage": {"size": "20Gi"}},
+}
+"""The environments of a file that defines none."""
+
+SAME_EVERYWHERE: Mapping[Path, str] = {
+    ("name",): "clients find the deployment by it",
+    ("namespace",): "clients find the deployment by it",
+    ("gitops", "environment"): "it selects the environment to deploy",
+    (KEY,): "an environment has no environments of its own",
+}
+"""The keys that an environment cannot override, each with the reason."""
+
+NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class"), ("archive", "keep")})
+"""Keys for which null in an environment is a value, instead of removing the base's value."""
+
+DESCRIPTION = (
+    "Differences from the above, by environment; `--env` selects one. Mappings are merged, values "
+    "and lists are replaced, and null removes a value of the base. Default: stage and prod, with "
+    "5Gi and 20Gi of storage, unless storage.size is set (docs/decisions/spec.md)."
+)
+
+_FORMAT_DESCRIPTION = "Version of the format of this file. Without it, the version is 1."
+
+
+class ValueOrigin(Struct, frozen=True):
+    """Where a value is written."""
+
+    path: Path
+    """The path in the file; that of an environment's value begins with `environments`."""
+    line: int
+    """Line number, from 1; 0 for an environment's default, which is not in the file."""
+    environment: str = ""
+    """The environment; empty: the base."""
+
+    def __str__(self) -> str:
+        if not self.environment:
+            return f"from the base, line {self.line}"
+        if not self.line:
+            return f"the default of {self.environment}"
+        return f"from {KEY}.{self.environment}, line {self.line}"
+
+
+class Deployment(Struct, frozen=True):
+    """One deployment of a file: its spec, and where the values are written."""
+
+    spec: Spec
+    origins: Mapping[Path, ValueOrigin]
+
+    def written(self, path: Path) -> tuple[ValueOrigin, Path] | None:
+        """Return the origin of the value at `path`, and the value's path in the file.
+
+        The origin of an item is that of its whole list.
+        """
+        for length in range(len(path), 0, -1):
+            origin = self.origins.get(path[:length])
+            if origin and origin.line:
+                return origin, (*origin.path, *path[length:])
+        return None
+
+
+def base(text: Text) -> Deployment:
+    """Return the deployment of the base.
+
+    Raises:
+        msgspec.ValidationError: `text` does not match `whole`.
+    """
+    written = _without(text.plain, KEY)
+    origins = {path: ValueOrigin(path, text.line(path)) for path, _value in leaves(written)}
+    return Deployment(msgspec.convert(written, Spec), origins)
+
+
+def environments(text: Text) -> Mapping[str, Deployment]:
+    """Return the deployment of each environment.
+
+    Raises:
+        msgspec.ValidationError: `text` does not match `whole`.
+    """
+    return {name: _environment(text, name) for name in names(text)}
+
+
+def names(text: Text) -> Sequence[str]:
+    """Return the names of the environments."""
+    return tuple(text.plain.get(KEY, DEFAULTS))
+
+
+def overlay(text: Text, name: str) -> Tree:
+    """Return the differences of an environment from the base, its defaults included."""
+    default = _unwritten(_defaults(text, name), text.plain)
+    return _merged(default, text.plain.get(KEY, {}).get(name, {}))
+
+
+def _defaults(text: Text, name: str) -> Tree:
+    """Return an environment's defaults, unless they are too small for the memory of the spec."""
+    default = DEFAULTS.get(name, {})
+    spec = msgspec.convert(_values(text, name, default), Spec)
+    try:
+        is_enough = specs.storage_size(spec) >= specs.STORAGE_FACTOR * specs.maxmemory(spec)
+    except ValueError:  # an invalid quantity, which `rules` reports with its line
+        return default
+    return default if is_enough else {}
+
+
+def _values(text: Text, name: str, default: Tree) -> Tree:
+    """Return all values of an environment with these defaults."""
+    written: Tree = text.plain.get(KEY, {}).get(name, {})
+    return _merged(_merged(default, _from_base(text, written)), _pruned(written, None))
+
+
+def _from_base(text: Text, written: Tree) -> Tree:
+    """Return the values of the base that an environment does not remove."""
+    removed = {path for path, value in leaves(written) if value is None}
+    return _pruned(_without(text.plain, KEY), removed)
+
+
+def _environment(text: Text, name: str) -> Deployment:
+    written: Tree = text.plain.get(KEY, {}).get(name, {})
+    own, default = dict(leaves(written)), _defaults(text, name)
+    from_base = _from_base(text, written)
+    origins = {path: ValueOrigin(path, 0, name) for path, _value in leaves(default)}
+    origins |= {path: ValueOrigin(path, text.line(path)) for path, _value in leaves(from_base)}
+    for path, value in own.items():
+        if value is not None or path in NULL_IS_A_VALUE:
+            whole_path = (KEY, name, *path)
+            origins[path] = ValueOrigin(whole_path, text.line(whole_path), name)
+    return Deployment(msgspec.convert(_values(text, name, default), Spec), origins)
+
+
+def leaves(tree: Tree, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield every value of a tree with its path; a list is one value."""
+    for key, value in tree.items():
+        if isinstance(value, Mapping):
+            yield from leaves(value, (*path, key))
+        else:
+            yield (*path, key), value
+
+
+def _merged(defaults: Tree, overrides: Tree) -> dict[str, Any]:
+    merged = dict(defaults)
+    for key, value in overrides.items():
+        inherited = merged.get(key)
+        if isinstance(value, Mapping) and isinstance(inherited, Mapping):
+            merged[key] = _merged(inherited, value)
+        else:
+            merged[key] = value
+    return merged
+
+
+def _unwritten(default: Tree, written: Tree) -> dict[str, Any]:
+    """Return the defaults that the file does not override."""
+    remaining = {}
+    for key, value in default.items():
+        if isinstance(value, Mapping):
+            remaining[key] = _unwritten(value, written.get(key, {}))
+        elif key not in written:
+            remaining[key] = value
+    return remaining
+
+
+def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, Any]:
+    """Return `tree` without the values at `paths`.
+
+    If `paths` is None, drop all nulls instead, except at the keys in `NULL_IS_A_VALUE`.
+    """
+    remaining = {}
+    for key, value in tree.items():
+        here = (*path, key)
+        if isinstance(value, Mapping):
+            remaining[key] = _pruned(value, paths, here)
+        elif paths is None:
+            if value is not None or here in NULL_IS_A_VALUE:
+                remaining[key] = value
+        elif here not in paths:
+            remaining[key] = value
+    return remaining
+
+
+def _without(tree: Tree, key: str) -> dict[str, Any]:
+    return {other: value for other, value in tree.items() if other != key}
+
+
+@cache
+def whole() -> type[msgspec.Struct]:
+    """Return the type of a sturdis.yaml: a spec with environments and a format version."""
+    name = Annotated[str, Meta(pattern=forms.DNS_LABEL)]
+    by_name = GenericAlias(dict, (name, _overlay_of(Spec)))
+    described = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
+    version = Meta(ge=formats.FIRST, le=formats.FIRST, description=_FORMAT_DESCRIPTION)
+    fields = [
+        (KEY, Annotated[by_name, described] | UnsetType, UNSET),
+        (document.KEY, Annotated[int, version] | UnsetType, UNSET),
+    ]
+    return msgspec.defstruct(
+        "Sturdis", fields, bases=(Spec,), frozen=True, forbid_unknown_fields=True
+    )
+
+
+def _overlay_of(section: type[msgspec.Struct], path: Path = ()) -> type[msgspec.Struct]:
+    """Return the type of an environment's differences in `section`: any of its keys, or null."""
+    fields = []
+    for field in msgspec.structs.fields(section):
+        here = (*path, field.encode_name)
+        if here in SAME_EVERYWHERE:
+            continue
+        inner = section_of(field.type)
+        meaning = field.type.__metadata__[-1]
+        kind = Annotated[_overlay_of(inner, here), meaning] if inner else _or_null(field.type)
+        default = msgspec.field(default=UNSET, name=field.encode_name)
+        fields.append((field.name, kind | UnsetType, default))
+    return msgspec.defstruct(f"{section.__name__}Overlay", fields, bases=(Section,), frozen=True)
+
+
+def _or_null(annotated: Any) -> Any:
+    """Return a field's type with null; of a mapping, each value may be null too."""
+    kind = annotated.__origin__
+    if get_origin(kind) is not dict:
+        return annotated | None
+    key, value = get_args(kind)
+    return Annotated[GenericAlias(dict, (key, value | None)), *annotated.__metadata__] | None
+
+
+def section_of(annotated: Any) -> type[msgspec.Struct] | None:
+    """Return the type of a field if it is a section, else None."""
+    kind = annotated.__origin__
+    return kind if isinstance(kind, type) and issubclass(kind, msgspec.Struct) else None

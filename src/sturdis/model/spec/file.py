@@ -1,0 +1,136 @@
+"""Reads a sturdis.yaml, or reports every problem in it with its line.
+
+It is checked in three steps, each of which reports all that it finds: pitfalls of YAML
+(`yaml_lines`), the form of keys and values (`schema`), and what they mean together (`rules`).
+"""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+
+from sturdis import errors
+from sturdis.errors import SpecError, UsageError
+from sturdis.model.spec import Spec, document, rules, schema, yaml_lines
+from sturdis.model.spec import environments as spec_environments
+from sturdis.model.spec.environments import Deployment, Tree
+from sturdis.model.spec.rules import Broken
+from sturdis.model.spec.yaml_lines import Problem, Text
+from sturdis.text.invocation import sturdis
+
+MAX_BYTES = yaml_lines.MAX_BYTES
+"""Longest spec that is accepted, in bytes."""
+
+
+class SpecFile(Struct, frozen=True):
+    """The content of a sturdis.yaml."""
+
+    source: str
+    """The name of the file in messages."""
+    base: Deployment
+    environments: Mapping[str, Deployment]
+    overlays: Mapping[str, Tree]
+    """The differences of each environment from the base."""
+
+    def deployment(self, environment: str | None) -> Deployment:
+        """Return the deployment of an environment; None: the base.
+
+        Raises:
+            UsageError: `usage`: there is no such environment.
+        """
+        if environment is None:
+            return self.base
+        if environment in self.environments:
+            return self.environments[environment]
+        close = errors.closest(environment, self.environments)
+        raise UsageError(
+            "usage",
+            f"{self.source} has no environment {environment!r}",
+            why=f"it has {', '.join(self.environments) or 'none at all'}",
+            do=f"did you mean --env {close}?" if close else "use one of them, or omit --env",
+        )
+
+
+def parse(text: str, *, source: str, environment: str | None = None) -> Spec:
+    """Return the spec of an environment in `text`; None: that of the base.
+
+    Raises:
+        SpecError: `spec.invalid`, with all problems and their lines.
+        UsageError: `usage`: there is no such environment.
+    """
+    return read(text, source=source).deployment(environment).spec
+
+
+def read(text: str, *, source: str) -> SpecFile:
+    """Parse the content of the file `source`.
+
+    Raises:
+        SpecError: `spec.invalid`, with all problems and their lines.
+        FormatError: `format.newer`.
+    """
+    parsed, problems = document.read(text, "spec", source=source)
+    problems = problems or schema.problems(parsed)
+    if not problems:
+        file = SpecFile(
+            source,
+            spec_environments.base(parsed),
+            spec_environments.environments(parsed),
+            {
+                name: spec_environments.overlay(parsed, name)
+                for name in spec_environments.names(parsed)
+            },
+        )
+        problems = list(_broken_rules(file, parsed))
+        if not problems:
+            return file
+    count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
+    raise SpecError(
+        "spec.invalid",
+        f"{count} in {source}",
+        why="\n".join(map(str, sorted(problems)[: schema.MOST_PROBLEMS])),
+        do=f"correct {source}; "
+        f"`{sturdis()} spec show --spec /dev/null` prints every key with its meaning",
+    )
+
+
+def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
+    """Yield the problems of the base, and those that only an environment has."""
+    names = tuple(file.environments)
+    reported = set()
+    for broken in _broken(file.base, names):
+        reported.add((broken.path, broken.what))
+        what = f"{yaml_lines.dotted(broken.path)}: {broken.what}"
+        yield Problem(_line(text, file.base, broken), what)
+    for name, deployment in file.environments.items():
+        for broken in _broken(deployment, names):
+            if (broken.path, broken.what) not in reported:
+                what = _in_environment(name, deployment, broken)
+                yield Problem(_line(text, deployment, broken), what)
+
+
+def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
+    """Yield the broken rules, including an explicit request for a dashboard in a plain profile."""
+    spec = deployment.spec
+    yield from rules.broken(spec, environments)
+    dashboard, profile = deployment.written(rules.DASHBOARD), deployment.written(("profile",))
+    if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
+        # A plain environment of a full base drops the dashboard, as it drops the default.
+        is_inherited = profile[0].environment and not dashboard[0].environment
+        if not is_inherited:
+            yield rules.beyond_plain(rules.DASHBOARD, "the dashboard")
+
+
+def _in_environment(name: str, deployment: Deployment, broken: Broken) -> str:
+    """Return the message for a rule that an environment breaks, naming environment and key."""
+    written = deployment.written(broken.path)
+    if written and written[0].environment:
+        return f"{yaml_lines.dotted(written[1])}: {broken.what}"
+    return f"in environment {name}, {yaml_lines.dotted(broken.path)}: {broken.what}"
+
+
+def _line(text: Text, deployment: Deployment, broken: Broken) -> int:
+    """Return the line of the first value at fault in the file, preferring the environment's."""
+    paths = (broken.path, *broken.others)
+    written = filter(None, map(deployment.written, paths))
+    for _origin, path in sorted(written, key=lambda entry: not entry[0].environment):
+        return text.line(path)
+    return text.line(paths[-1])

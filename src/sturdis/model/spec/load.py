@@ -1,0 +1,158 @@
+"""Finds and reads the spec for a command."""
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sturdis.errors import FormatError, SpecError
+from sturdis.model.spec import Spec
+from sturdis.text.units import parse_duration
+
+if TYPE_CHECKING:
+    from sturdis.model.spec.file import SpecFile
+
+
+SPEC_FILE = "sturdis.yaml"
+"""The spec in the current folder, which is read by default."""
+
+SHORT_SPEC_FILE = "sturdis.yml"
+"""Alternative name of the default spec file."""
+
+SPEC_VARIABLE = "STURDIS_SPEC"
+"""Environment variable with the path of the spec."""
+
+
+def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
+    """Return the spec at `path`, else at STURDIS_SPEC, else in this folder, else the default.
+
+    Args:
+        path: The file.
+        environment: One of its environments; None: the base.
+
+    Raises:
+        SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
+        UsageError: `usage`: there is no such environment.
+        FormatError: `format.newer`.
+    """
+    return load_with_retention(path, environment)[0]
+
+
+def load_with_retention(
+    path: Path | None = None, environment: str | None = None
+) -> tuple[Spec, float | None]:
+    """Do as `load_spec`, and also return `archive.keep` in seconds if the file itself sets it.
+
+    Raises:
+        SturdisError: As for `load_spec`.
+    """
+    path = path or _from_environment() or _in_this_folder()
+    if path is None and environment is None:
+        return Spec(), None  # the usual case, without importing YAML
+    deployment = load_spec_file(path).deployment(environment)
+    keep = deployment.spec.archive.keep if deployment.written(("archive", "keep")) else None
+    return deployment.spec, None if keep is None else parse_duration(keep)
+
+
+STDIN = "-"
+"""The path that stands for standard input."""
+
+
+def load_spec_file(path: Path | None = None) -> "SpecFile":
+    """Return the content of a spec file, found as by `load_spec`.
+
+    Raises:
+        SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
+        FormatError: `format.newer`.
+    """
+    from sturdis.model.spec import file as specfile
+
+    path = path or _from_environment() or _in_this_folder()
+    if path is None:
+        return specfile.read("", source="the default spec")
+    return specfile.read(_read_text(path), source=str(path))
+
+
+def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
+    """Return the default spec for its `expect` and `ignore`, and its error if it has one.
+
+    A server at an address is not compared with that spec, so the valid entries still apply.
+    """
+    if os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
+        return Spec(), None
+    try:
+        return load_spec(), None
+    except FormatError as error:
+        return Spec(), error
+    except SpecError as error:
+        from sturdis.model.spec.salvage import salvage
+
+        with suppress(SpecError):
+            if path := _from_environment() or _in_this_folder():
+                return salvage(_read_text(path)), error
+        return Spec(), error
+
+
+def has_default_file() -> bool:
+    """Return whether STURDIS_SPEC or the current directory provides a spec file."""
+    return bool(_from_environment()) or any(map(os.path.lexists, (SPEC_FILE, SHORT_SPEC_FILE)))
+
+
+def duplicate_warning() -> str:
+    """Return a warning if the default spec is in this folder under both names; empty: it is not.
+
+    Files that differ get no warning here: loading them is an error.
+    """
+    if _from_environment() or not os.path.lexists(SHORT_SPEC_FILE):
+        return ""
+    try:
+        if _in_this_folder() != Path(SPEC_FILE) or Path(SPEC_FILE).samefile(SHORT_SPEC_FILE):
+            return ""
+    except SpecError:
+        return ""
+    return f"{SPEC_FILE} and {SHORT_SPEC_FILE} are both here, with the same text; remove one"
+
+
+def _in_this_folder() -> Path | None:
+    """Return the spec in the current folder, under either name; a broken link counts."""
+    paths = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
+    if len(paths) > 1 and _read_text(paths[0]) != _read_text(paths[1]):
+        raise SpecError(
+            "spec.invalid",
+            f"both {SPEC_FILE} and {SHORT_SPEC_FILE} are in this folder",
+            why="they differ, and either may be the spec that you mean",
+            do=f"remove one of them, or choose: --spec {SPEC_FILE}, or {SPEC_VARIABLE}={SPEC_FILE}",
+        )
+    return paths[0] if paths else None
+
+
+def _read_text(path: Path) -> str:
+    from sturdis.model.spec import document
+    from sturdis.model.spec import file as specfile
+
+    try:
+        with sys.stdin.buffer if str(path) == STDIN else path.open("rb") as file:
+            content = file.read(specfile.MAX_BYTES + 1)
+    except OSError as error:
+        raise _unreadable(path, error.strerror or str(error)) from error
+    if len(content) > specfile.MAX_BYTES:
+        raise _unreadable(path, f"it is longer than {specfile.MAX_BYTES >> 10} KiB")
+    try:
+        return document.decode(content)
+    except ValueError as error:
+        raise _unreadable(path, str(error)) from error
+
+
+def _from_environment() -> Path | None:
+    path = os.environ.get(SPEC_VARIABLE)
+    return Path(path) if path else None
+
+
+def _unreadable(path: Path, why: str) -> SpecError:
+    return SpecError(
+        "spec.unreadable",
+        f"the spec {path} cannot be read",
+        why=why,
+        do="choose another with --spec FILE; --spec /dev/null uses the defaults",
+    )

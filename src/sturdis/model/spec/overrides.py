@@ -1,0 +1,52 @@
+"""Single settings of a spec by their dotted keys, such as `memory.limit`."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from sturdis.model.spec import Section, Spec
+
+Settings = Mapping[str, Any]
+"""Maps dotted keys to JSON values. A mapping such as `labels` is one value."""
+
+
+def settings(spec: Spec) -> Settings:
+    """Return every setting of a spec."""
+    return dict(_settings(spec, ""))
+
+
+def _settings(section: Section, prefix: str) -> Iterator[tuple[str, Any]]:
+    for name, key in zip(section.__struct_fields__, section.__struct_encode_fields__, strict=True):
+        value = getattr(section, name)
+        if isinstance(value, Section):
+            yield from _settings(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", msgspec.json.decode(msgspec.json.encode(value))
+
+
+def differences(base: Spec, other: Spec) -> Settings:
+    """Return the settings of `other` that differ from those of `base`."""
+    before = settings(base)
+    return {key: value for key, value in settings(other).items() if value != before[key]}
+
+
+def nested(flat: Settings) -> dict[str, Any]:
+    """Return settings as nested mappings, as a file has them."""
+    tree: dict[str, Any] = {}
+    for key, value in flat.items():
+        *sections, last = key.split(".")
+        parent = tree
+        for section in sections:
+            parent = parent.setdefault(section, {})
+        parent[last] = value
+    return tree
+
+
+def overridden(spec: Spec, changes: Settings) -> Spec:
+    """Return the spec with some settings replaced.
+
+    Raises:
+        msgspec.ValidationError: A key is unknown, or a value has the wrong form.
+    """
+    return msgspec.convert(nested({**settings(spec), **changes}), Spec)

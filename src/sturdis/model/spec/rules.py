@@ -1,0 +1,363 @@
+"""Finds values that have a valid form but cannot work, alone or together.
+
+Each rule judges one complete deployment; model/spec/file applies them to the base and to every
+environment, and adds the lines.
+"""
+
+from collections.abc import Collection, Iterator
+
+from msgspec import Struct
+
+from sturdis import errors
+from sturdis.model import ignore
+from sturdis.model.bullmq import expectations
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import (
+    STORAGE_FACTOR,
+    Board,
+    Spec,
+    Thresholds,
+    Toleration,
+    maxmemory,
+    memory_limit,
+    millicores,
+    storage_size,
+)
+from sturdis.model.spec.proxy import Proxy
+from sturdis.model.spec.yaml_lines import Path
+from sturdis.text import units
+
+SMALLEST_LIMIT = 32 << 20
+"""Lowest memory limit, in bytes: twice what an empty server needed for a `verify` and a rewrite.
+
+At most 14.8 MiB on the test matrix: `python -m bench.smallest`;
+docs/decisions/spec.md#rejected-values.
+"""
+
+SMALLEST_MAXMEMORY = 4 << 20
+"""Lowest maxmemory, in bytes: nearly twice what an empty server reports after a `verify`.
+
+At most 2.2 MiB on the test matrix: `python -m bench.smallest`;
+docs/decisions/spec.md#rejected-values.
+"""
+
+MOST_PERCENT = 90
+"""Highest maxmemory, in per cent of the memory limit.
+
+The server itself needs memory beside its data, and a rewrite copies what changes:
+docs/decisions/persistence.md#memory-limit.
+"""
+
+LONGEST_ARCHIVED = 46
+"""Longest name of a deployment with an archive. Its CronJob adds `-proof`, and may have at most 52
+characters."""
+
+KUBERNETES_OWN = ("kube-system", "kube-public", "kube-node-lease")
+"""Namespaces of Kubernetes' own components."""
+
+
+class Broken(Struct, frozen=True):
+    """A rule that a spec breaks."""
+
+    path: Path
+    """The value at fault."""
+    what: str
+    others: tuple[Path, ...] = ()
+    """Other values that the rule depends on."""
+
+
+def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
+    """Yield the rules that `spec` breaks, in a file with these environments."""
+    if spec.namespace in KUBERNETES_OWN:
+        what = f"{spec.namespace} belongs to Kubernetes, whose pods would break the security rules"
+        yield Broken(("namespace",), f"{what} of this deployment and be rejected when they restart")
+    unreadable = list(_quantities(spec))
+    yield from unreadable
+    yield from _profile(spec)
+    yield from _images(spec)
+    yield from _access(spec)
+    yield from _archive(spec)
+    yield from _durations(spec)
+    yield from _monitoring(spec)
+    yield from _pod(spec)
+    yield from _metadata(spec)
+    yield from _gitops(spec, environments)
+    for position, rule in enumerate(spec.ignore):
+        if what := ignore.objection(rule):
+            yield Broken(("ignore", position), what)
+    for position, statement in enumerate(spec.expect):
+        if what := expectations.objection(statement):
+            yield Broken(("expect", position), what)
+    if unreadable:
+        return
+    yield from list(_memory(spec)) or _storage(spec)
+
+
+def _quantities(spec: Spec) -> Iterator[Broken]:
+    written = {
+        LIMIT: spec.memory.limit, MAXMEMORY: spec.memory.maxmemory, SIZE: spec.storage.size,
+    }  # fmt: skip
+    for path, quantity in written.items():
+        try:
+            units.parse_bytes(quantity if quantity is not None else 0)
+        except ValueError as error:
+            yield Broken(path, str(error))
+
+
+def _memory(spec: Spec) -> Iterator[Broken]:
+    data, limit = maxmemory(spec), memory_limit(spec)
+    at_fault = LIMIT if spec.memory.maxmemory is None else MAXMEMORY
+    if data < 1:
+        yield Broken(at_fault, "maxmemory would be 0, which means no limit")
+    elif limit < SMALLEST_LIMIT:
+        yield Broken(
+            LIMIT,
+            f"{units.human_bytes(limit)} is too little: an empty server needs up to 15Mi for a "
+            "rewrite, without any data; use at least 32Mi",
+        )
+    elif data > limit:
+        yield Broken(at_fault, f"{data} bytes are above the limit of {limit}", (LIMIT,))
+    elif data * 100 > limit * MOST_PERCENT:
+        yield Broken(
+            at_fault,
+            f"{units.human_bytes(data)} is {data * 100 / limit:.1f} % of the limit: a rewrite "
+            "would run out of memory, and the kernel would kill the server; use 60 %, and at most "
+            "90 %",
+            (LIMIT,),
+        )
+    elif data < SMALLEST_MAXMEMORY:
+        yield Broken(
+            at_fault,
+            f"{units.human_bytes(data)} is too little: an empty server uses up to 2.2Mi; use at "
+            "least 4Mi",
+            (LIMIT,),
+        )
+
+
+def _storage(spec: Spec) -> Iterator[Broken]:
+    size, data = storage_size(spec), maxmemory(spec)
+    minimum, extra_need = data * STORAGE_FACTOR, ""
+    if spec.topology == "sentinel":
+        minimum, extra_need = 2 * minimum, ", beside the data of a former master"
+    if size < minimum:
+        yield Broken(
+            SIZE,
+            f"{units.human_bytes(size)} is too small for a maxmemory of {units.human_bytes(data)}: "
+            f"the base, an increment and the next base must fit on it together{extra_need}; "
+            f"use at least {_rounded_up(minimum)}",
+            (MAXMEMORY, LIMIT),
+        )
+
+
+def _rounded_up(count: int) -> str:
+    """Return `count` bytes as a quantity, rounded up to whole Mi or Gi."""
+    for unit, step in (("Gi", 1 << 30), ("Mi", 1 << 20)):
+        if count > step:
+            return f"{-(-count // step)}{unit}"
+    return str(count)
+
+
+def _profile(spec: Spec) -> Iterator[Broken]:
+    if spec.profile != "plain":
+        return
+    monitoring = spec.monitoring
+    counting = "the script that counts jobs"
+    sentinel_proxy = "the proxy of topology: sentinel"
+    for path, is_set, needed in (
+        (("topology",), spec.topology != "single", "the scripts that find the master"),
+        (("archive", "store"), spec.archive.store, "the script that restores an empty volume"),
+        (("archive", "maxLoss"), spec.archive.max_loss, "the archiver"),
+        (("proxy", "replicas"), spec.proxy.replicas != Proxy().replicas, sentinel_proxy),
+        (("proxy", "sameNode"), spec.proxy.same_node, sentinel_proxy),
+        (("monitoring", "queues"), monitoring.queues, counting),
+        (
+            ("monitoring", "thresholds", "waitingJobs"),
+            monitoring.thresholds.waiting_jobs != Thresholds().waiting_jobs,
+            counting,
+        ),
+        (("monitoring", "board", "image"), monitoring.board.image, "the script of the page"),
+    ):
+        if is_set:
+            yield beyond_plain(path, needed)
+    if spec.proxy.every_node and spec.proxy.image is None:
+        what = "with proxy.image: null there is no proxy; remove one of the two keys"
+        yield Broken(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
+
+
+def beyond_plain(path: Path, needed: str) -> Broken:
+    """Return the problem of a key that needs something which the plain profile does not render."""
+    what = f"profile: plain lacks {needed}; remove this key, or use profile: full"
+    return Broken(path, what, (("profile",),))
+
+
+def archive_advice(spec: Spec) -> str:
+    """Return the change to the spec that gives a deployment an archive."""
+    keys = "profile: full and archive.store" if spec.profile == "plain" else "archive.store"
+    return f"set {keys} in the spec"
+
+
+def _images(spec: Spec) -> Iterator[Broken]:
+    images = {
+        ("engine", "image"): spec.engine.image,
+        ("monitoring", "exporter", "image"): spec.monitoring.exporter.image,
+        ("monitoring", "board", "image"): spec.monitoring.board.image,
+        ("tools", "image"): spec.tools.image,
+        ("proxy", "image"): spec.proxy.image,
+    }
+    for path, image in images.items():
+        if image is None or "@" in image:
+            continue
+        _name, colon, tag = image.rpartition("/")[2].partition(":")
+        if not colon:
+            what = f"{image} has no tag, which means latest: any start may bring another release"
+            yield Broken(path, f"{what}; add a tag or a digest")
+        elif tag == "latest":
+            what = f"{image} changes with every new release"
+            yield Broken(path, f"{what}; use the tag of a release, or a digest")
+
+
+def _access(spec: Spec) -> Iterator[Broken]:
+    if spec.access.open and spec.access.password_secret:
+        what = "a deployment with a password is not open"
+        yield Broken(("access", "open"), what, (("access", "passwordSecret"),))
+    if spec.access.client_namespaces and not spec.access.network_policy:
+        what = "it means nothing without networkPolicy: true"
+        yield Broken(("access", "clientNamespaces"), what)
+
+
+def _archive(spec: Spec) -> Iterator[Broken]:
+    if spec.archive.store and spec.tools.image is None:
+        what = "it needs tools.image: the image of Sturdis that archives (docs/install.md)"
+        yield Broken(("archive", "store"), what, (("tools", "image"),))
+    if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
+        what = f"with archive.store it may have {LONGEST_ARCHIVED} letters: a job is named after it"
+        yield Broken(("name",), what, (("archive", "store"),))
+    store_keys = {
+        "secret": spec.archive.secret,
+        "serviceAccount": spec.archive.service_account,
+        "region": spec.archive.region,
+        "endpoint": spec.archive.endpoint,
+        "caSecret": spec.archive.ca_secret,
+        "keySecret": spec.archive.key_secret,
+    }
+    is_s3 = (spec.archive.store or "").startswith("s3:")
+    for key, value in store_keys.items():
+        if value and not spec.archive.store:
+            yield Broken(("archive", key), "it means nothing without store: s3://BUCKET/PREFIX")
+        elif value and key in ("region", "endpoint", "caSecret") and not is_s3:
+            yield Broken(("archive", key), "it is for s3:// only; use the Secret of archive.secret")
+    if spec.archive.recipients and not spec.archive.key_secret:
+        yield Broken(("archive", "recipients"), "it needs keySecret, a key for the archiver")
+    if "@" in (spec.archive.endpoint or ""):
+        yield Broken(("archive", "endpoint"), "credentials belong in the Secret of archive.secret")
+
+
+def _durations(spec: Spec) -> Iterator[Broken]:
+    for path, duration, minimum, maximum in (
+        (("archive", "keep"), spec.archive.keep, "1d", "9999d"),
+        (("archive", "maxLoss"), spec.archive.max_loss, "5s", "999s"),
+        (("monitoring", "watch", "every"), spec.monitoring.watch.every, "1s", "1d"),
+    ):
+        if duration is None:
+            continue
+        try:
+            seconds = units.parse_duration(duration)
+        except ValueError as error:
+            yield Broken(path, str(error))
+            continue
+        if not units.parse_duration(minimum) <= seconds <= units.parse_duration(maximum):
+            yield Broken(path, f"{duration} is out of range: use {minimum} to {maximum}")
+
+
+def _monitoring(spec: Spec) -> Iterator[Broken]:
+    if spec.monitoring.exporter.port == REDIS_PORT:
+        what = f"{REDIS_PORT} is the server's port, in the same pod"
+        yield Broken(("monitoring", "exporter", "port"), what)
+    yield from _board(spec.monitoring.board)
+    if spec.monitoring.watch.secret and spec.tools.image is None:
+        what = "it needs tools.image: the image of Sturdis that watches (docs/install.md)"
+        yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
+    listed = set()
+    for position, queue in enumerate(spec.monitoring.queues):
+        if queue in listed:
+            what = f'"{units.shortened(queue)}" is repeated'
+            yield Broken(("monitoring", "queues", position), what)
+        listed.add(queue)
+
+
+def _board(board: Board) -> Iterator[Broken]:
+    path = ("monitoring", "board")
+    if board.image and not board.password_secret:
+        what = "the page shows the data of all jobs, so it needs a password"
+        yield Broken((*path, "passwordSecret"), what, ((*path, "image"),))
+    if not board.image and board != Board():
+        what = "without an image there is no page; docs/board.md says how to build one"
+        yield Broken((*path, "image"), what)
+
+
+AFFINITIES = ("nodeAffinity", "podAffinity", "podAntiAffinity")
+"""The valid keys of an affinity (Kubernetes API, Affinity)."""
+
+
+def _pod(spec: Spec) -> Iterator[Broken]:
+    pod = spec.pod
+    for key in pod.affinity:
+        if key not in AFFINITIES:
+            what = f'unknown key "{units.shortened(key)}"; {errors.did_you_mean(key, AFFINITIES)}'
+            yield Broken(("pod", "affinity"), what)
+    if millicores(pod.cpu) < 1:
+        yield Broken(("pod", "cpu"), "it is 0; use at least 1m")
+    elif pod.cpu_limit is not None and millicores(pod.cpu_limit) < millicores(pod.cpu):
+        what = f"{pod.cpu_limit} is below the {pod.cpu} cores that are guaranteed"
+        yield Broken(("pod", "cpuLimit"), what, (("pod", "cpu"),))
+    for position, toleration in enumerate(pod.tolerations):
+        if what := _wrong_toleration(toleration):
+            yield Broken(("pod", "tolerations", position), what)
+
+
+def _wrong_toleration(toleration: Toleration) -> str:
+    """Return why Kubernetes would refuse a toleration; empty: it would not."""
+    if toleration.operator == "Exists" and toleration.value:
+        return "with operator Exists there is no value"
+    if toleration.operator != "Exists" and toleration.key is None:
+        return "without a key, operator must be Exists, which tolerates every taint"
+    if toleration.toleration_seconds is not None and toleration.effect != "NoExecute":
+        return "tolerationSeconds is for effect NoExecute"
+    return ""
+
+
+OWN_LABELS = (
+    "app.kubernetes.io/name",
+    "app.kubernetes.io/managed-by",
+    "app.kubernetes.io/component",
+)
+"""Labels by which Kubernetes, Prometheus and Sturdis find the deployment."""
+
+OWN_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
+
+
+def _metadata(spec: Spec) -> Iterator[Broken]:
+    for section, written in (("labels", spec.labels), ("annotations", spec.annotations)):
+        for key in written:
+            if key in OWN_LABELS or key.startswith(OWN_PREFIXES):
+                yield Broken((section, key), "Sturdis sets it; use another key")
+
+
+def _gitops(spec: Spec, environments: Collection[str]) -> Iterator[Broken]:
+    address = (spec.gitops.repo_url or "").partition("://")[2].partition("/")[0]
+    if ":" in address.rpartition("@")[0]:
+        what = "a password in the URL would be readable in Git; give Argo CD a Secret instead"
+        yield Broken(("gitops", "repoURL"), what)
+    if environments and spec.gitops.environment not in environments:
+        what = f'"{spec.gitops.environment}" is not one of the environments'
+        yield Broken(
+            ("gitops", "environment"),
+            f"{what}; {errors.did_you_mean(spec.gitops.environment, environments)}",
+            (("environments",),),
+        )
+
+
+DASHBOARD: Path = ("monitoring", "dashboard")
+LIMIT: Path = ("memory", "limit")
+MAXMEMORY: Path = ("memory", "maxmemory")
+SIZE: Path = ("storage", "size")

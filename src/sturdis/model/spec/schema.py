@@ -1,0 +1,192 @@
+"""The JSON Schema of a sturdis.yaml, and the messages for values that do not match it.
+
+msgspec decides whether a spec is valid, and stops at the first problem. Only then the schema, which
+is derived from the same types, finds the others: docs/decisions/spec.md#strict-parsing.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from sturdis import errors
+from sturdis.model.spec import Spec, environments, forms, yaml_lines
+from sturdis.model.spec.yaml_lines import Path, Problem, Text
+from sturdis.text import units
+
+NO_OTHER_POLICY = ": with any other policy the server may delete BullMQ's jobs and locks"
+"""Hint for a policy other than noeviction; see BullMQ, Going to production."""
+
+DIALECT = "https://json-schema.org/draft/2020-12/schema"
+IDENTIFIER = "urn:sturdis:spec"
+"""The schema's `$id`. It is a URN, so that validators do not try to fetch it."""
+
+SECRETS = (("passwordSecret",), ("secret",))
+"""Ends of the paths whose values name a Secret."""
+
+DURATIONS: Mapping[Path, str] = {("archive", "keep"): "d", ("archive", "maxLoss"): "s"}
+"""Ends of the paths whose values are durations, with their usual unit."""
+
+MOST_PROBLEMS = 20
+"""Maximum number of problems in one error message."""
+
+EXPECTED: Mapping[str, str] = {
+    forms.SHORT_NAME: "lower-case letters, digits and hyphens, starting with a letter, at most 52 "
+    "characters",
+    forms.DNS_LABEL: "lower-case letters, digits and inner hyphens, at most 63 characters",
+    forms.DNS_SUBDOMAIN: "lower-case letters, digits, hyphens and dots, as in Kubernetes' names",
+    forms.SUBDOMAIN_OR_EMPTY: "lower-case letters, digits, hyphens and dots, or an empty string",
+    forms.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally with a registry before it",
+    forms.QUEUE_NAME: "the name of a queue, without a colon, which BullMQ does not allow",
+    forms.DISPLAY_NAME: "letters, digits, spaces and - . _ / : ( ), after a letter or digit",
+    forms.ONE_WORD: "one word of printable ASCII",
+    forms.CPU: "cores such as 250m, 0.5 or 2",
+    forms.QUALIFIED_NAME: "the key of a label, such as team or example.com/team",
+    forms.LABEL_VALUE: "at most 63 letters, digits, hyphens, dots and underscores",
+    forms.DURATION: "a duration such as 90s, 1h30m or 30d",
+    forms.BUCKET_ADDRESS: "the place of an archive, s3://BUCKET/PREFIX",
+    forms.AGE_RECIPIENT: "a public key, age1…, as `age-keygen -y FILE` prints it",
+    forms.WEB_ADDRESS: "an address such as https://example.com/operations, without a #",
+}
+"""The description of each pattern, for error messages."""
+
+
+def schema() -> dict[str, Any]:
+    """Return the JSON Schema of a sturdis.yaml, Draft 2020-12."""
+    head = {"$schema": DIALECT, "$id": IDENTIFIER, "title": "sturdis.yaml"}
+    return head | msgspec.json.schema(environments.whole())
+
+
+def problems(text: Text) -> list[Problem]:
+    """Return a problem for each key or value that does not match the schema."""
+    has_environments = isinstance(text.plain, dict) and environments.KEY in text.plain
+    kind = environments.whole() if has_environments else Spec  # `whole` takes 4 ms
+    try:
+        msgspec.convert(text.plain, kind)
+    except msgspec.ValidationError as refusal:
+        violations = sorted(islice(_schema_violations(text), MOST_PROBLEMS))
+        return violations or _missed_by_schema(text) or [Problem(1, str(refusal))]
+    return []
+
+
+def _schema_violations(text: Text) -> Iterator[Problem]:
+    import jsonschema_rs
+
+    kinds = jsonschema_rs.ValidationErrorKind
+    for error in jsonschema_rs.validator_for(schema(), mask=_VALUE).iter_errors(text.plain):
+        path = tuple(error.instance_path)
+        if isinstance(error.kind, kinds.AdditionalProperties):
+            for key in error.kind.unexpected:
+                yield Problem(text.line((*path, key), key=True), _unknown_key(path, key))
+        elif isinstance(error.kind, kinds.PropertyNames):
+            refused: Any = error.kind.error
+            key, form = str(refused.instance), refused.kind.pattern
+            what = f"{_path_prefix(path)}{_shown(key)} is not a valid name: {EXPECTED[form]}"
+            yield Problem(text.line((*path, key), key=True), what)
+        else:
+            yield Problem(
+                text.line(path), _path_prefix(path) + _wrong_value(text.plain, path, error)
+            )
+
+
+def _missed_by_schema(text: Text) -> list[Problem]:
+    """Return numbers such as 9121.0, which are whole for a JSON Schema but not for msgspec."""
+    return [
+        Problem(text.line(path), f"{_path_prefix(path)}{value} is not written as a whole number")
+        for path, value in environments.leaves(text.plain)
+        if isinstance(value, float)
+    ]
+
+
+def _unknown_key(path: Path, key: str) -> str:
+    if path[:1] == (environments.KEY,) and (*path[2:], key) in environments.SAME_EVERYWHERE:
+        why = environments.SAME_EVERYWHERE[(*path[2:], key)]
+        return f'{_path_prefix(path)}"{key}" cannot differ between environments: {why}'
+    known = sorted(_schema_at(path)["properties"])
+    return f"{_path_prefix(path)}unknown key {_shown(key)}; {errors.did_you_mean(key, known)}"
+
+
+def _schema_at(path: Path) -> Mapping[str, Any]:
+    """Return the part of the schema for the value at `path`."""
+    whole = schema()
+    here: Any = whole
+    for part in (None, *path):
+        if isinstance(part, int):
+            here = here["items"]
+        elif part is not None:
+            here = here.get("properties", {}).get(part) or here["additionalProperties"]
+        if "$ref" in here:
+            here = whole["$defs"][here["$ref"].removeprefix("#/$defs/")]
+    return dict(here)
+
+
+def _wrong_value(plain: object, path: Path, error: Any) -> str:
+    value = _value_at(plain, path)
+    wanted = error.kind.types if error.kind.name == "type" else ()
+    if not path:
+        return f"{_message(error, value)}: a spec is keys and values, such as name: redis"
+    if value is None:
+        missing = "keys, or {}" if wanted == ["object"] else "a value"
+        return f"it is empty: add {missing}, or remove it"
+    if path[-1:] in SECRETS:  # it may be the password itself
+        return f"it is not the name of a Secret: {EXPECTED[forms.DNS_SUBDOMAIN]}"
+    if isinstance(value, bool):
+        hint = "YAML reads a bare yes, no, on or off as true or false: quote the word"
+        return f"{_message(error, value)}; {hint}"
+    if _takes_quantity(_schema_at(path)):
+        return _quantity_error(value)
+    return _message(error, value) + _hint(path, value, wanted)
+
+
+def _hint(path: Path, value: object, wanted: Sequence[str]) -> str:
+    if "integer" in wanted and isinstance(value, str) and value.isdecimal():
+        return "; remove the quotes"
+    if path[-2:] in DURATIONS and isinstance(value, int | float):
+        return f"; it needs a unit, as in {value}{DURATIONS[path[-2:]]}"
+    return NO_OTHER_POLICY if path[-1] == "maxmemoryPolicy" else ""
+
+
+def _takes_quantity(wanted: Mapping[str, Any]) -> bool:
+    branches = wanted.get("anyOf", ())
+    return wanted.get("pattern") == units.QUANTITY or any(map(_takes_quantity, branches))
+
+
+def _message(error: Any, value: object) -> str:
+    if error.kind.name == "anyOf":
+        causes = [cause for branch in error.kind.context for cause in branch]
+        of_same_type = [cause for cause in causes if cause.kind.name != "type"]
+        return _message((of_same_type or causes)[0], value)
+    if error.kind.name == "pattern":
+        return f"{_shown(value)} is not valid; expected {EXPECTED[error.kind.pattern]}"
+    return str(error.message).replace(_VALUE, _shown(value))
+
+
+def _quantity_error(value: Any) -> str:
+    try:
+        units.parse_bytes(value)
+    except ValueError as error:
+        return str(error)
+    return f"{_shown(value)} is not a quantity of bytes such as 512Mi or 1.5Gi"
+
+
+def _shown(value: object) -> str:
+    import json
+
+    shown = json.dumps(value, ensure_ascii=False)
+    return units.shortened(re.sub(r"://[^/]*@", "://…@", shown))  # it may contain a password
+
+
+def _value_at(plain: Any, path: Path) -> Any:
+    for part in path:
+        plain = plain[part]
+    return plain
+
+
+def _path_prefix(path: Path) -> str:
+    return f"{yaml_lines.dotted(path)}: " if path else ""
+
+
+_VALUE = "\0"
+"""Placeholder for the value in messages of jsonschema-rs; no value contains it."""

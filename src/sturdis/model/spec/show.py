@@ -1,0 +1,92 @@
+"""Writes a spec as a sturdis.yaml with the meaning and origin of every key."""
+
+import json
+import textwrap
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from sturdis.model import spec as specs
+from sturdis.model.spec import Spec, environments, rules
+from sturdis.model.spec.environments import Tree, ValueOrigin
+from sturdis.model.spec.file import SpecFile
+from sturdis.model.spec.yaml_lines import Path
+from sturdis.text import units
+
+WIDTH = 90
+"""Longest line of a comment, in characters."""
+
+
+def annotated(file: SpecFile, environment: str | None = None) -> str:
+    """Return the deployment of an environment as YAML; None: the base with its environments.
+
+    Above each key is its meaning, and after a value that was set is its origin.
+
+    Raises:
+        UsageError: `usage`: there is no such environment.
+    """
+    deployment = file.deployment(environment)
+    lines = list(_section(deployment.spec, deployment.spec, deployment.origins, ()))
+    if environment is None:
+        lines += _comment(environments.DESCRIPTION, "")
+        lines += _tree({environments.KEY: file.overlays}, "")
+    else:
+        lines += (f"# None: this is the environment {environment} itself.", "environments: {}")
+    return "\n".join(lines)
+
+
+def _section(
+    spec: Spec, section: msgspec.Struct, origins: Mapping[Path, ValueOrigin], path: Path
+) -> Iterator[str]:
+    indent = "  " * len(path)
+    for field in msgspec.structs.fields(section):
+        value = getattr(section, field.name)
+        here = (*path, field.encode_name)
+        yield from _comment(field.type.__metadata__[-1].description, indent)
+        if isinstance(value, msgspec.Struct):
+            yield f"{indent}{field.encode_name}:"
+            yield from _section(spec, value, origins, here)
+        elif here == rules.DASHBOARD and value and spec.profile == "plain":
+            yield f"{indent}# {field.encode_name}: needs profile: full"
+        else:
+            remark = _remark(spec, here, value, origins)
+            yield f"{indent}{field.encode_name}: {_value(value)}{remark}"
+
+
+def _remark(spec: Spec, path: Path, value: object, origins: Mapping[Path, ValueOrigin]) -> str:
+    remarks = []
+    if value is None and path in _DERIVED:
+        remarks.append(_DERIVED[path](spec))
+    if path in origins:
+        remarks.append(str(origins[path]))
+    return f"  # {'; '.join(remarks)}" if remarks else ""
+
+
+def _tree(tree: Tree, indent: str) -> Iterator[str]:
+    for key, value in tree.items():
+        if isinstance(value, Mapping) and value:
+            yield f"{indent}{_value(key) if _quoted(key) else key}:"
+            yield from _tree(value, indent + "  ")
+        else:
+            yield f"{indent}{_value(key) if _quoted(key) else key}: {_value(value)}"
+
+
+def _quoted(key: str) -> bool:
+    """Return whether a key needs quotes, since YAML would not read it as text: on, 1e3."""
+    return not key.isalpha() or key in ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
+
+
+def _value(value: Any) -> str:
+    return json.dumps(msgspec.to_builtins(value), ensure_ascii=False)
+
+
+def _comment(text: str, indent: str) -> list[str]:
+    return [f"{indent}# {line}" for line in textwrap.wrap(text, WIDTH - len(indent))]
+
+
+_DERIVED: Mapping[Path, Callable[[Spec], str]] = {
+    ("memory", "maxmemory"): lambda spec: f"which is {units.human_bytes(specs.maxmemory(spec))}",
+    ("engine", "image"): lambda spec: f"which is {specs.engine_image(spec)}",
+}
+"""The effective values of keys that are derived from others by default."""

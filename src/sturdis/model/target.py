@@ -1,0 +1,376 @@
+"""The target of a verb: a server at an address, a running `up`, or a deployment in a cluster."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from urllib.parse import quote
+
+from msgspec import Struct
+
+from sturdis.errors import TargetError, UsageError
+from sturdis.model import address as addresses
+from sturdis.model import formats, providers
+from sturdis.model.address import (
+    APPLICATION_PASSWORD_VARIABLE,
+    MASTER_NAME_VARIABLE,
+    NO_FILES,
+    PASSWORD_VARIABLE,
+    SENTINELS_VARIABLE,
+    TARGET_VARIABLE,
+    URL_VARIABLE,
+    Address,
+    Sentinels,
+    Tls,
+)
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
+
+CHANGING = (
+    "cli", "queues clean", "queues pause", "queues promote", "queues remove", "queues restore",
+    "queues resume", "queues retry",
+)  # fmt: skip
+"""Commands that change data, and so by default never take their target from REDIS_URL."""
+
+HOST_VARIABLE, PORT_VARIABLE = "REDIS_HOST", "REDIS_PORT"
+"""Variables with an application's server, where it has no REDIS_URL."""
+
+USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE = "REDIS_USERNAME", "REDIS_TLS", "REDIS_DB"
+"""Variables that are read beside REDIS_HOST."""
+
+APPLICATION_VARIABLES = (URL_VARIABLE, HOST_VARIABLE)
+"""The variables that verbs which only read fall back on, in this order."""
+
+ALLOW_EVICTION_VARIABLE = "STURDIS_ALLOW_EVICTION"
+"""Lets a command read from a server although that could make the server evict jobs."""
+
+TYPED = "the command line"
+FROM_UP = "the running `up`"
+"""The origins of a target other than variables."""
+
+
+class UpServer(Struct, frozen=True):
+    """The server of an `up`."""
+
+    host: str
+    port: int
+    metrics_url: str
+    data: str
+    ephemeral: bool
+    server: str
+    """Product and version: `valkey 9.1.2`."""
+    server_path: str
+    chosen: str
+    """Why this server binary was chosen, in a few words."""
+    tested: bool
+    """Whether its release is in the test matrix."""
+    password_required: bool = False
+    drills: bool = False
+    """Whether `sturdis drill` may inject faults into this server."""
+    note: str = ""
+    """A limitation to report, if there is one."""
+    sentinels: Sentinels | None = None
+    """The sentinels, if there are several servers. `port` is then that of the current master."""
+    first_url: str = ""
+    """With sentinels: the initial master's URL, as `up` passed it to the user's command."""
+    password_file: str = ""
+    """With sentinels: the file with the deployment's password."""
+
+    def answers_at(self, address: Address) -> bool:
+        """Return whether an address is that of this server, or of one of its sentinels."""
+        sentinels = self.sentinels.addresses if self.sentinels else ()
+        places = ((self.host, self.port), *((at.host, at.port) for at in sentinels))
+        return any(address.reaches(*place) for place in places)
+
+    @property
+    def url(self) -> str:
+        """The URL for clients, without the password."""
+        return f"redis://{_in_url(self.host)}:{self.port}"
+
+    def url_with(self, password: str | None) -> str:
+        """Return the URL for clients, with the password if there is one."""
+        login = "" if password is None else f":{quote(password, safe='')}@"
+        return f"redis://{login}{_in_url(self.host)}:{self.port}"
+
+
+class RunningUp(Struct, frozen=True):
+    """A running `up` and its spec."""
+
+    at: UpServer
+    spec: Spec
+    format: int = formats.FIRST
+    archive: str = ""
+    """The store that it archives to, if any."""
+    key_files: tuple[str, ...] = ()
+    """The paths of that store's keys."""
+    recipients: tuple[str, ...] = ()
+    """Additional public keys for which the archive is encrypted."""
+
+
+def _in_url(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+class EvictionRisk(Struct, frozen=True):
+    """What reading could do to a nearly full server. By default, nothing."""
+
+    warning: str = ""
+    refusal: TargetError | None = None
+    """The error to stop with, if reading could cause the server's first evictions."""
+
+
+@dataclass(frozen=True)
+class TargetRequest:
+    """The user's choice of a server."""
+
+    address: str | None = None
+    """None: STURDIS_TARGET, else the running `up`, else REDIS_URL."""
+    password: str | None = field(default=None, repr=False)
+    """None: the password in the address, else in REDISCLI_AUTH."""
+    tls: Tls = NO_FILES
+    """The files of a rediss:// address."""
+    commands: Commands = PLAIN
+    """The user's other options, for suggested commands."""
+    verb: Sequence[str] = ("verify",)
+    """The user's command, which is suggested again with an address if several `up` are running."""
+    fallbacks: Sequence[str] | None = None
+    """Those of `APPLICATION_VARIABLES` that may name the target; None: judged by `verb`."""
+    master_name: str | None = None
+    """The master to ask a sentinel for; None: REDIS_MASTER_NAME, else its only one."""
+    on_billed: Callable[[str, int | None], None] | None = field(default=None, compare=False)
+    """Called after the login where commands are billed, with the provider's name and the keys."""
+    dotenv: str | None = None
+    """The path of a `.env` that names a server: the last resort of a verb that only reads."""
+    on_dotenv: Callable[[str], None] | None = field(default=None, compare=False)
+    """Called with a note whenever that file is used. Without it, the file is never used."""
+    on_eviction_risk: Callable[[EvictionRisk], None] | None = field(default=None, compare=False)
+    """Called after each login, before any key is read. It may raise the risk's refusal."""
+
+
+@dataclass(frozen=True)
+class ClusterRequest:
+    """The user's choice of a deployment in a cluster."""
+
+    context: str | None = None
+    """A context of the kubeconfig; None: the current one."""
+    namespace: str | None = None
+    """None: that of the spec."""
+    password: str | None = field(default=None, repr=False)
+    """The password of the user sturdis; None: that in the spec's Secret, if it names one."""
+    commands: Commands = PLAIN
+    """The user's other options, for suggested commands."""
+
+
+class ResolvedTarget(Struct, frozen=True):
+    """The chosen server, and the `up` that runs it, if there is one."""
+
+    address: Address
+    running: RunningUp | None
+    commands: Commands
+    origin: str = TYPED
+    """Where the address came from: `TYPED`, `FROM_UP` or the name of a variable."""
+    master_name: str | None = None
+    """The master to ask for, if a sentinel answers; None: its only one."""
+    on_billed: Callable[[str, int | None], None] | None = None
+    """Called after the login if the provider bills each command; see `TargetRequest.on_billed`."""
+    on_eviction_risk: Callable[[EvictionRisk], None] | None = None
+    """See `TargetRequest.on_eviction_risk`."""
+
+
+def choose(
+    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+) -> ResolvedTarget:
+    """Return the requested server, with its password and TLS files.
+
+    Of several `up`, the one that is not ephemeral is chosen.
+
+    Raises:
+        UsageError: `usage.address`; `usage`: the options do not suit the address.
+        TargetError: `target.none` or `target.ambiguous`.
+    """
+    named, origin = _name(request, environ, found)
+    running: RunningUp | None
+    if named is None:
+        running = _of_command(environ, found) or _only(found, request, environ)
+        address = Address(running.at.host, running.at.port)
+    else:
+        address = addresses.parse(named, origin="" if origin == TYPED else origin)
+        if origin == HOST_VARIABLE:
+            address = _with_variables(address, environ)
+        running = next((up for up in found if up.at.answers_at(address)), None)
+    if running is None:
+        address = _with_provider(address, environ)
+    if origin == TARGET_VARIABLE and [up.at.url for up in found] != [str(address)]:
+        # It may have been set for one command only, and advice would then reach another server.
+        request = replace(request, address=named)
+    if origin in APPLICATION_VARIABLES:
+        request = replace(request, address=named)  # suggested commands may change data
+        if password := environ.get(APPLICATION_PASSWORD_VARIABLE):
+            environ = {PASSWORD_VARIABLE: password} | dict(environ)
+    commands = _commands(request, address)
+    address = _with_password(_with_tls(address, request.tls), request, environ)
+    master_name = request.master_name or environ.get(MASTER_NAME_VARIABLE) or None
+    return ResolvedTarget(
+        address, running, commands, origin, master_name, request.on_billed, request.on_eviction_risk
+    )
+
+
+SWITCH = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
+    ("false", "0", "no", "off", ""), False
+)
+"""The values of REDIS_TLS."""
+
+
+def _with_variables(address: Address, environ: Mapping[str, str]) -> Address:
+    """Add the user, TLS and database of an application to its host, unless that names them."""
+    user, tls, db = (
+        environ.get(name, "").strip().strip("'\"")
+        for name in (USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE)
+    )
+    if tls.lower() not in SWITCH:
+        raise _bad_variable(TLS_VARIABLE, "true or false")
+    if db and not (db.isascii() and db.isdigit()):
+        raise _bad_variable(DB_VARIABLE, "the number of a database")
+    if user and address.username is None:
+        address = replace(address, username=user)
+    if SWITCH[tls.lower()] and not address.path:
+        address = replace(address, tls=NO_FILES)
+    return address.with_db(int(db)) if db and not address.is_of_db else address
+
+
+def _with_provider(address: Address, environ: Mapping[str, str]) -> Address:
+    key = environ.get(providers.VARIABLE, "").strip().lower()
+    if key and key not in providers.BY_KEY:
+        raise _bad_variable(providers.VARIABLE, f"one of {', '.join(providers.BY_KEY)}")
+    return replace(address, provider=key)
+
+
+def _bad_variable(name: str, wanted: str) -> UsageError:
+    return UsageError(
+        "usage.address",
+        f"{name} is not valid",
+        why=f"it must be {wanted}",
+        do=f"correct {name}, or unset it",
+    )
+
+
+def _name(
+    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+) -> tuple[str | None, str]:
+    """Return the address as text, and its origin; None: a running `up` is meant."""
+    if request.address is not None:
+        return request.address, TYPED
+    if TARGET_VARIABLE in environ and _of_command(environ, found) is None:
+        return environ[TARGET_VARIABLE], TARGET_VARIABLE
+    usable = [name for name in _fallbacks(request) if environ.get(name)]
+    if found or not usable:
+        return None, FROM_UP
+    if usable[0] == HOST_VARIABLE:
+        host, port = environ[HOST_VARIABLE], environ.get(PORT_VARIABLE, "")
+        return addresses.from_host_and_port(host, port), HOST_VARIABLE
+    return environ[usable[0]], usable[0]
+
+
+def _fallbacks(request: TargetRequest) -> Sequence[str]:
+    if request.fallbacks is not None:
+        return request.fallbacks
+    return () if request.verb[0] in CHANGING else (URL_VARIABLE,)
+
+
+def _of_command(environ: Mapping[str, str], found: Sequence[RunningUp]) -> RunningUp | None:
+    """Return the `up` with sentinels whose environment variables this process inherited, if any.
+
+    Those variables still name the first master after a failover.
+    """
+    given = environ.get(TARGET_VARIABLE), environ.get(SENTINELS_VARIABLE)
+    return next((up for up in found if given == (up.at.first_url, str(up.at.sentinels))), None)
+
+
+def _with_tls(address: Address, tls: Tls) -> Address:
+    if tls == NO_FILES:
+        return address
+    if address.tls is None:
+        raise UsageError(
+            "usage",
+            f"--tls-… options do not apply to {address}",
+            why="this address does not use TLS",
+            do="use rediss://HOST:PORT, or omit the options",
+        )
+    if tls.key is not None and tls.cert is None:
+        raise UsageError(
+            "usage",
+            "--tls-key needs --tls-cert",
+            why="a key is only useful with its certificate",
+            do="add --tls-cert FILE",
+        )
+    if tls.insecure and tls.ca is not None:
+        raise UsageError(
+            "usage",
+            "--tls-insecure cannot be combined with --tls-ca",
+            why="no certificate would be compared with that authority",
+            do="omit --tls-insecure; if the certificate has another name, add --tls-server-name",
+        )
+    if tls.server_name is not None and not addresses.is_host_name(tls.server_name):
+        raise UsageError(
+            "usage",
+            "--tls-server-name is not a host name",
+            why="it is compared with the names in the server's certificate",
+            do="give one name, without scheme, port or *",
+        )
+    return replace(address, tls=tls)
+
+
+def _with_password(address: Address, request: TargetRequest, environ: Mapping[str, str]) -> Address:
+    if request.password is None:
+        default = environ.get(PASSWORD_VARIABLE)
+        if address.password is not None or not default:
+            return address
+        return replace(address, password=default, password_offered=True)
+    if address.password is not None:
+        raise UsageError(
+            "usage",
+            "two passwords are given",
+            why="one in the address, one with --password-file",
+            do="remove the password from the address",
+        )
+    return replace(address, password=request.password)
+
+
+def _commands(request: TargetRequest, address: Address) -> Commands:
+    commands = replace(request.commands, tls=request.tls, master_name=request.master_name)
+    if request.address is None:  # the same target is found again
+        return commands
+    password_file = commands.password_file if address.password is None else "-"
+    return replace(commands, address=str(address), password_file=password_file)
+
+
+def _only(
+    found: Sequence[RunningUp], request: TargetRequest, environ: Mapping[str, str]
+) -> RunningUp:
+    lasting = [up for up in found if not up.at.ephemeral]
+    for candidates in (lasting, found):
+        if len(candidates) == 1:
+            return candidates[0]
+    unused = [name for name in APPLICATION_VARIABLES if environ.get(name)]
+    if request.dotenv:
+        unused.append(f"the server in {request.dotenv}")
+    if unused and not found:
+        raise TargetError(
+            "target.none",
+            f"no target is named, and this command does not use {unused[0]}",
+            why="only commands that read fall back on it, so that nothing changes by accident",
+            do=f"name redis://HOST:PORT, or set {TARGET_VARIABLE}",
+        )
+    if not found:
+        raise TargetError(
+            "target.none",
+            "no running `up` was found",
+            why="you are running none on this machine, and named no target",
+            do=f"{sturdis()} up    (in another terminal), or name redis://HOST:PORT",
+        )
+    urls = [up.at.url for up in found]
+    raise TargetError(
+        "target.ambiguous",
+        f"{len(found)} `up` are running, and no target was named",
+        why=f"their addresses are {', '.join(urls)}",
+        do=f"choose one: {replace(request.commands, address=urls[0]).repeated(*request.verb)}",
+    )

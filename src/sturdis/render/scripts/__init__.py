@@ -1,1 +1,0 @@
-"""The programs that run in a pod, in sh and awk; `render/pod_scripts` puts them together."""

@@ -1,0 +1,258 @@
+"""Parses and formats byte quantities, durations and text for messages."""
+
+import re
+from collections.abc import Iterable, Sequence
+from decimal import ROUND_CEILING, Decimal
+
+from sturdis.text.pasteable import as_text
+
+_PARTS = re.compile(
+    r"(?P<sign>[+-]?)(?P<number>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
+    r"(?P<scale>[eE][+-]?0*[0-9]{1,2}|[numkMGTPE]|[KMGTPE]i|)"
+)
+
+_SCALES = {
+    "": 1,
+    "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18,
+    "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50, "Ei": 2**60,
+}  # fmt: skip
+
+_PARTS_OF_A_BYTE = {"n": "billionths", "u": "millionths", "m": "thousandths"}
+
+MAX = 2**63 - 1
+"""Largest number of bytes: a signed 64-bit integer, as in Kubernetes and the servers."""
+
+LONGEST = 64
+"""Longest quantity in characters; 2^63 with all of Kubernetes' decimals has 29."""
+
+QUANTITY = r"^[+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?0*[0-9]{1,2}|[kMGTPE]|[KMGTPE]i)?$"
+"""JSON Schema pattern of what `parse_bytes` accepts, except for the size."""
+
+
+def parse_bytes(written: str | int) -> int:
+    """Return a Kubernetes quantity such as 1Gi, 1.5G or 1e9 in bytes, from 0 to 2^63 - 1.
+
+    Fractions of a byte are rounded up, as in Kubernetes. Its negative quantities, and those with
+    units below a byte, are rejected.
+
+    Raises:
+        ValueError: It is not a quantity of bytes.
+    """
+    match = _PARTS.fullmatch(str(written)) if len(str(written)) <= LONGEST else None
+    if match is None:
+        raise ValueError(f"{shortened(repr(written))} is not a quantity of bytes{_hint(written)}")
+    scale = match["scale"]
+    if scale in _PARTS_OF_A_BYTE:
+        raise ValueError(
+            f"{written!r} is not a quantity of bytes: {scale} stands for {_PARTS_OF_A_BYTE[scale]} "
+            "of a byte"
+        )
+    if match["sign"] == "-":
+        raise ValueError(f"{written!r} is not a quantity of bytes: it is below zero")
+    factor = Decimal(_SCALES[scale]) if scale in _SCALES else Decimal(f"1{scale}")
+    number = int((Decimal(match["number"]) * factor).to_integral_value(ROUND_CEILING))
+    if number > MAX:
+        raise ValueError(f"{written!r} is more than 2^63 - 1 bytes")
+    return number
+
+
+def _hint(written: str | int) -> str:
+    """Return a suggestion for a quantity with a wrong unit, else examples."""
+    for suffix, meant in _MISTAKEN.items():
+        number = str(written).removesuffix(suffix).strip()
+        if str(written).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
+            return f"; did you mean {number}{meant}?"
+    return " such as 512Mi or 1.5Gi"
+
+
+_MISTAKEN = {
+    "KiB": "Ki", "MiB": "Mi", "GiB": "Gi", "TiB": "Ti", "ki": "Ki", "mi": "Mi", "gi": "Gi",
+    "ti": "Ti", " Ki": "Ki", " Mi": "Mi", " Gi": "Gi", "KB": "k", "kB": "k", "MB": "M", "GB": "G",
+    "TB": "T", "kb": "k", "mb": "Mi", "gb": "Gi", "K": "Ki", "g": "Gi", "t": "Ti",
+}  # fmt: skip
+"""Suffixes of other programs (mb and gb are redis.conf's), and what Kubernetes writes instead."""
+
+
+def shortened(text: str, most: int = 60) -> str:
+    """Return `text`, shortened to at most `most` characters."""
+    return text if len(text) <= most else f"{text[: most - 1]}…"
+
+
+def printable(text: str) -> str:
+    """Return a name shortened to one line, escaped and quoted so that it stays text."""
+    plain = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    return as_text(shortened(plain))
+
+
+def joined(texts: Iterable[str], most: int) -> str:
+    """Join the first `most` texts with semicolons, and add "and N more" for the rest."""
+    items = tuple(texts)
+    more = len(items) - most
+    return "; ".join((*items[:most], *((f"and {more} more",) if more > 0 else ())))
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun: `1 job`, `2,000 jobs`."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def listed(names: Sequence[str], most: int) -> str:
+    """Join the first `most` names with commas, and add "and N more" for the rest."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + more
+
+
+_HIDDEN = re.compile(
+    "[^\n\t\x20-\x7e\xa0-\U0010ffff]|[\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
+)
+"""Control characters except newline and tab, and Unicode's bidirectional controls."""
+
+
+def visible(text: str) -> str:
+    """Escape the characters that would control a terminal, or be invisible."""
+    return _HIDDEN.sub(lambda match: ascii(match[0])[1:-1], text)
+
+
+def canonical_bytes(count: int) -> str:
+    """Return `count` bytes in Kubernetes' canonical form: 1536Mi, 20Gi, 1G, 1500.
+
+    The API server rewrites any other form, which would look like drift.
+    """
+    if count and not count % 1024:
+        return _scaled(count, 1024, ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"))
+    return _scaled(count, 1000, ("", "k", "M", "G", "T", "P", "E"))
+
+
+def _scaled(count: int, step: int, suffixes: tuple[str, ...]) -> str:
+    power = 0
+    while count and not count % step:
+        count, power = count // step, power + 1
+    return f"{count}{suffixes[power]}"
+
+
+def human_bytes(count: int) -> str:
+    """Return a rounded size: 614.4Mi, 1Gi, 12B."""
+    number, unit = float(count), "B"
+    for following in ("Ki", "Mi", "Gi", "Ti", "Pi"):
+        if number < 1024:  # noqa: PLR2004  the binary step
+            break
+        number, unit = number / 1024, following
+    return f"{number:.1f}".removesuffix(".0") + unit
+
+
+def lasting(seconds: float) -> str:
+    """Return a rounded duration: 42 s, 7 min, 3.5 h, 12 days."""
+    minute, hour, day = 60, 3600, 86_400
+    if seconds < 2 * minute:
+        return f"{max(0, seconds):.0f} s"
+    if seconds < 2 * hour:
+        return f"{seconds / minute:.0f} min"
+    return f"{seconds / hour:.1f} h" if seconds < 2 * day else f"{seconds / day:.0f} days"
+
+
+_UNIT_NAMES = {
+    "0.000000001": "ns",
+    "0.000001": "us \u00b5s \u03bcs",
+    "0.001": "ms msec msecs millisecond milliseconds",
+    "1": "s sec secs second seconds",
+    "60": "m min mins minute minutes",
+    "3600": "h hr hrs hour hours",
+    "86400": "d day days",
+    "604800": "w wk wks week weeks",
+}
+_UNIT_SECONDS = {
+    name: Decimal(seconds) for seconds, names in _UNIT_NAMES.items() for name in names.split()
+}
+_CALENDAR_UNITS = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
+
+_NUMBER = r"(?:[1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]*)?|\.[0-9]+"
+_TERM = re.compile(rf"(?P<number>{_NUMBER})\s*(?P<unit>[^\W\d_]+)(?:\s*,\s+|\s+and\s+|\s*)")
+_CLOCK = re.compile(r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)")
+"""A duration as `datetime.timedelta` prints it."""
+_ISO_8601 = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
+
+LONGEST_DURATION = 1000 * 365 * 86_400
+"""In seconds. A time that far from now is still a date, and fits a timeout of the system."""
+
+
+def lasting_precisely(seconds: float) -> str:
+    """Return a duration as `lasting` does, but a short one in milliseconds."""
+    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
+
+
+def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
+    """Return the seconds in a duration: 500ms, 1h30m, 1.5h, 90 min, 2 days, 1w, 1:30:00, PT90M.
+
+    Args:
+        text: The duration. Zero needs no unit.
+        bare_unit: The seconds that a number without a unit counts; None: it is refused.
+
+    Raises:
+        ValueError: It is not a duration, or is ambiguous. The message names the cause.
+    """
+    try:
+        seconds = _duration_seconds(text.strip().removeprefix("+"), bare_unit)
+    except ValueError as error:
+        cause = str(error)
+    else:
+        if seconds <= LONGEST_DURATION:
+            return float(seconds)
+        cause = "it is longer than 1000 years"
+    raise ValueError(f"cannot read {shortened(text)!r} as a duration: {cause}")
+
+
+def _duration_seconds(text: str, bare_unit: float | None) -> Decimal:
+    if not text:
+        raise ValueError("it is empty")
+    if len(text) > LONGEST:
+        raise ValueError(f"it is longer than {LONGEST} characters")
+    if text.startswith("-"):
+        raise ValueError("it is negative")
+    if re.fullmatch(rf"(?:{_NUMBER})(?:[eE][+-]?[0-9]{{1,2}})?", text):
+        number = Decimal(text.replace(",", ""))
+        if number and bare_unit is None:
+            raise ValueError(f"it has no unit; write {text}s, {text}m, {text}h or {text}d")
+        return number * Decimal(str(bare_unit or 0))
+    if clock := _CLOCK.fullmatch(text):
+        days, hours, minutes, seconds = map(Decimal, clock.groups("0"))
+        return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
+    if clock := re.fullmatch(r"([0-9]+):([0-9]{2})", text):
+        first, second = clock.groups()
+        raise ValueError(f"it may be {first}h{second}m or {first}m{second}s; write one of these")
+    if (iso := _ISO_8601.fullmatch(text)) and any(iso.groups()):
+        text = "".join(iso.groups("")).lower()
+    return _sum_terms(text)
+
+
+def _sum_terms(text: str) -> Decimal:
+    total, position = Decimal(0), 0
+    used: set[Decimal] = set()
+    while position < len(text):
+        term = _TERM.match(text, position)
+        if term is None:
+            raise ValueError(_why_no_term(text[position:]))
+        unit = _unit_seconds(term["unit"])
+        if unit in used:
+            raise ValueError(f"it has the unit {term['unit']} twice")
+        used.add(unit)
+        total += Decimal(term["number"].replace(",", "")) * unit
+        position = term.end()
+    return total
+
+
+def _why_no_term(rest: str) -> str:
+    if re.fullmatch(_NUMBER, rest):
+        return f"the {rest} at its end has no unit"
+    if re.match(r"[0-9]+,[0-9]", rest):
+        return "decimals follow a point, as in 1.5h"
+    return "expected numbers with units, such as 90s, 1h30m or 2 days"
+
+
+def _unit_seconds(name: str) -> Decimal:
+    if name == "M":
+        raise ValueError("M may mean minutes or months; write m for minutes, or days as in 30d")
+    if name.lower() in _CALENDAR_UNITS:
+        raise ValueError("months and years differ in length; write days, as in 30d or 365d")
+    if name.lower() not in _UNIT_SECONDS:
+        raise ValueError(f"{name!r} is not a unit; use ms, s, m, h, d or w")
+    return _UNIT_SECONDS[name.lower()]

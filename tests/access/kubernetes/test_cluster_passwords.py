@@ -1,0 +1,32 @@
+"""What is said where a pod's server refuses the password of its deployment."""
+
+import pytest
+
+from sturdis.access.kubernetes.pod import denied
+from sturdis.model.render import objects
+from sturdis.model.spec import Access, Spec
+from tests.support.cluster_objects import COMMANDS, pod
+
+pytestmark = pytest.mark.pure
+
+OPEN = Spec()
+CLOSED = Spec(access=Access(password_secret="logins"))
+
+
+@pytest.mark.parametrize(
+    ("spec", "started_by", "given", "what", "do"),
+    [
+        (CLOSED, CLOSED, True, "refuses the password given", "key sturdis-password of its Secret"),
+        (OPEN, OPEN, False, "but the spec names no Secret", "set access.passwordSecret"),
+        (CLOSED, OPEN, False, "without the passwords of secret/logins", "sturdis apply"),
+        (CLOSED, CLOSED, False, "another password than secret/logins", "delete pod redis-0"),
+    ],
+)
+def test_rejected_password_is_explained_by_the_pods_configuration(
+    spec, started_by, given, what, do
+):
+    place = objects.place(spec)
+    error = denied(place, pod(started_by), spec, "WRONGPASS", COMMANDS, given=given)
+    assert what in error.what
+    assert do in error.do
+    assert error.why.startswith("WRONGPASS")

@@ -1,0 +1,247 @@
+"""Why a deployment does not serve, told from what an API server shows."""
+
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import progress
+from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, troubles
+from tests.support.cluster_objects import COMMANDS, claim
+from tests.support.pod_states import container, scene
+
+pytestmark = pytest.mark.pure
+
+
+def event(reason: str, message: str, uid: str = "uid-of-pod", **more: Any) -> dict[str, Any]:
+    return {
+        "metadata": {"name": reason, "uid": f"{reason}{more}"},
+        "involvedObject": {"uid": uid, "fieldPath": more.pop("part", None)},
+        "reason": reason,
+        "message": message,
+        "lastTimestamp": "2026-11-25T12:00:00Z",
+    } | more
+
+
+def only(found: DeploymentState) -> Trouble:
+    (trouble,) = troubles(found, COMMANDS)
+    return trouble
+
+
+PENDING = claim() | {"status": {"phase": "Pending"}}
+UNSCHEDULED = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+
+
+def unscheduled(message: str, **other: Any) -> DeploymentState:
+    found = scene(**other)
+    assert found.pod is not None
+    found.pod["status"]["conditions"] = [UNSCHEDULED | {"message": message}]
+    del found.pod["spec"]["nodeName"]
+    return found
+
+
+def test_healthy_deployment_has_no_problems():
+    well = scene(container(ready=True, started=True), container("redis-exporter", ready=True))
+    assert troubles(well, COMMANDS) == ()
+
+
+def test_reports_missing_storage_class():
+    words = 'storageclass.storage.k8s.io "longhorn-replicated" not found'
+    events = [event("ProvisioningFailed", words, "uid-of-claim")]
+    trouble = only(unscheduled("pod has unbound immediate claims", claim=PENDING, events=events))
+    assert (trouble.about, trouble.why) == ("claim", words)
+    assert "kubectl --context test get storageclass" in trouble.do
+
+
+def test_silent_provisioner_names_the_storage_class():
+    trouble = only(scene(claim=PENDING))
+    assert "longhorn-replicated" in trouble.why
+
+
+def test_claim_waiting_for_its_pod_is_normal():
+    events = [event("WaitForFirstConsumer", "waiting for first consumer", "uid-of-claim")]
+    assert troubles(scene(claim=PENDING, events=events), COMMANDS) == ()
+
+
+def test_lost_claim_gets_advice_that_protects_data():
+    trouble = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
+    assert "do not delete the claim" in trouble.do
+
+
+def test_newest_event_wins():
+    events = [
+        event("ProvisioningFailed", "old", "uid-of-claim"),
+        event("ProvisioningFailed", "new", "uid-of-claim", lastTimestamp="2026-11-25T12:00:09Z"),
+    ]
+    assert only(scene(claim=PENDING, events=events)).why == "new"
+
+
+def test_ignores_events_of_a_previous_pod():
+    failed = event("FailedMount", "old pod", "uid-of-the-pod-before")
+    waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
+    assert troubles(scene(waiting, events=[failed]), COMMANDS) == ()
+
+
+@pytest.mark.parametrize(
+    ("words", "do"),
+    [
+        ("0/3 nodes are available: 3 Insufficient memory.", "memory.limit"),
+        ("0/3 nodes are available: 1 node(s) had untolerated taint {x: }", "taints"),
+        ("0/3 nodes are available: 3 node(s) had volume node affinity conflict", "volume"),
+        ("something new", "describe nodes"),
+    ],
+)
+def test_explains_unschedulable_pod(words, do):
+    trouble = only(unscheduled(words))
+    assert trouble.why == words
+    assert do in trouble.do
+
+
+@pytest.mark.parametrize("reason", ["ErrImagePull", "ImagePullBackOff", "InvalidImageName"])
+def test_reports_image_pull_failure(reason):
+    waiting = container(state={"waiting": {"reason": reason, "message": "no such host"}})
+    trouble = only(scene(waiting))
+    assert "redis:8.2.10" in trouble.what
+    assert trouble.why == "no such host"
+
+
+def test_prefers_registry_error_to_back_off():
+    waiting = container(state={"waiting": {"reason": "ImagePullBackOff", "message": "Back-off"}})
+    words = 'Failed to pull image "redis:8.2.10": not found'
+    failed = event("Failed", words, part="spec.containers{redis}")
+    other = event(
+        "Failed", "Failed to pull image: of the exporter", part="spec.containers{redis-exporter}",
+        lastTimestamp="2026-11-25T12:00:09Z",
+    )  # fmt: skip
+    assert only(scene(waiting, events=[failed, other])).why == words
+
+
+def test_reports_missing_secret():
+    words = 'secret "redis-access" not found'
+    state = {"waiting": {"reason": "CreateContainerConfigError", "message": words}}
+    trouble = only(scene(container(state=state)))
+    assert trouble.why == words
+    assert "access.passwordSecret" in trouble.do
+
+
+def crashed(
+    log: str = "", code: int = 1, reason: str = "Error", restarts: int = 3
+) -> DeploymentState:
+    status = container(
+        state={"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 40s"}},
+        lastState={"terminated": {"exitCode": code, "reason": reason}},
+        restartCount=restarts,
+    )
+    return scene(status, logs={"redis": log})
+
+
+def test_reports_crash_with_status_and_log():
+    trouble = only(crashed("one\ntwo\n"))
+    assert "status 1, 3 restarts" in trouble.what
+    assert trouble.why == "one\ntwo"
+    assert "logs redis-0 -c redis --previous" in trouble.do
+
+
+def test_repeated_crash_is_one_problem():
+    first, later = only(crashed("x", restarts=1)), only(crashed("y", restarts=9))
+    assert first.about == later.about
+
+
+def test_quotes_the_start_scripts_refusal():
+    log = (
+        "starting\nerror[data.corrupt]: the append-only file is damaged\n"
+        "why: byte 4711 of appendonly.aof.2.incr.aof\ndo:  sturdis repair\n"
+    )
+    trouble = only(crashed(log))
+    assert "is damaged: byte 4711" in trouble.why
+    assert trouble.do == "sturdis repair"
+
+
+def test_reports_oom_kill():
+    trouble = only(crashed("x", code=137, reason="OOMKilled"))
+    assert "memory.limit" in trouble.do
+
+
+def test_kill_without_a_log_lists_possible_causes():
+    assert "probe" in only(crashed("", code=137)).why
+
+
+def test_reports_who_rejected_pod_creation():
+    words = 'pods "redis-0" is forbidden: violates PodSecurity "restricted:latest"'
+    refused = event("FailedCreate", words, "uid-of-set")
+    found = replace(scene(events=[refused]), pod=None)
+    assert only(found).why == words
+
+
+def test_explains_pod_that_cannot_be_adopted():
+    words = (
+        "update Pod redis-0 in StatefulSet redis failed error: pod updates may not change fields"
+    )
+    failed = scene(events=[event("FailedUpdate", words, "uid-of-set")])
+    assert only(failed).why == words
+    assert "delete pod redis-0" in only(failed).do
+    assert failed.pod is not None
+    failed.pod["metadata"]["ownerReferences"] = [{"uid": "uid-of-set", "controller": True}]
+    assert troubles(failed, COMMANDS) == ()  # that is over
+
+
+def test_reports_volume_attached_to_another_node():
+    waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
+    held = event("FailedAttachVolume", "Multi-Attach error for volume pvc-1")
+    assert "out-of-service" in only(scene(waiting, events=[held])).do
+
+
+def test_unready_server_shows_probe_output():
+    running = container(started=True, state={"running": {}})
+    words = "Readiness probe failed: NOAUTH Authentication required."
+    heard = event("Unhealthy", words, part="spec.containers{redis}")
+    assert only(scene(running, events=[heard])).why == words
+
+
+def test_loading_is_a_stage_and_not_a_problem():
+    loading = container(started=False, state={"running": {}})
+    words = "Startup probe failed: LOADING Redis is loading"
+    found = scene(loading, events=[event("Unhealthy", words, part="spec.containers{redis}")])
+    assert troubles(found, COMMANDS) == ()
+    assert "LOADING" in progress.stage(found)
+
+
+STATES = st.sampled_from(
+    [
+        {},
+        {"waiting": {}},
+        {"waiting": {"reason": "ImagePullBackOff"}},
+        {"waiting": {"reason": "CreateContainerConfigError"}},
+        {"running": {"startedAt": "x"}},
+        {"terminated": {}},
+        {"terminated": {"exitCode": 1}},
+    ]
+)
+STATUSES = st.builds(
+    lambda state, last, started: container(state=state, lastState=last, started=started),
+    STATES,
+    STATES,
+    st.none() | st.booleans(),
+)
+
+
+@pytest.mark.slow
+@given(
+    statuses=st.lists(STATUSES, max_size=2),
+    phase=st.sampled_from(["Pending", "Bound", "Lost"]),
+    has_pod=st.booleans(),
+    log=st.text(max_size=40),
+)
+def test_any_state_can_be_described(statuses, phase, has_pod, log):
+    found = scene(*statuses, claim=claim() | {"status": {"phase": phase}}, logs={"redis": log})
+    found = found if has_pod else replace(found, pod=None)
+    for trouble in troubles(found, COMMANDS):
+        assert trouble.what
+        assert trouble.why
+        assert trouble.do
+    assert progress.stage(found)
+    assert not progress.serves(found)
+    json.dumps(progress.stage(found))

@@ -1,0 +1,18 @@
+"""What is said when the API server refuses a change."""
+
+import pytest
+
+from sturdis.access.kubernetes import errors
+from sturdis.model.commands import PLAIN
+from sturdis.model.manifests import SERVICE, Ref
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize(("manager", "option"), [("sturdis", "--abort"), ("helm", "--adopt")])
+def test_a_service_that_was_moved_is_not_taken_over(manager, option):
+    cause = {"field": ".spec.selector", "message": f'conflict with "{manager}" using v1'}
+    answer = {"details": {"causes": [cause]}}
+    error = errors.refused(errors.CONFLICT, answer, "patch", Ref(SERVICE, "redis"), PLAIN)
+    assert option in error.do
+    assert ("--adopt" in error.do) == (option == "--adopt")

@@ -1,0 +1,72 @@
+"""A server without the guard that has cut its append-only file inside a transaction."""
+
+import random
+import subprocess
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes.open_transaction import SCRIPT
+from sturdis.health.doctor.judge.server import of_facts
+from sturdis.model.aof import resp
+from sturdis.model.spec import Spec
+from tests.support import shells
+from tests.support.append_only import command
+from tests.support.healthy_facts import finding
+from tests.support.in_cluster import seen
+from tests.support.servers import start_server, wait_until
+
+WRITE = ("SET", "torn", "x" * 99)
+TRANSACTION = [("MULTI",), WRITE, WRITE, ("EXEC",)]
+
+
+def start(folder):
+    settings = ("--appendonly", "yes", "--appendfsync", "always")
+    return start_server(folder, *settings, server="redis-server")
+
+
+def evidence(folder, shell=("sh",)):
+    return subprocess.check_output([*shell, "-c", SCRIPT, "sh", folder], text=True)
+
+
+@pytest.mark.tier("redis-server")
+@pytest.mark.parametrize("rewrites", [True, False])
+def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
+    with start(tmp_path) as server:
+        server.call_all(TRANSACTION)
+        assert not evidence(tmp_path)
+    (file,) = tmp_path.glob("appendonlydir/*incr.aof")
+    file.write_bytes(file.read_bytes()[:-40])
+    with start(tmp_path) as server:
+        server.call("SET", "later", "1")
+        assert evidence(tmp_path) == f"transaction 1 of {file.name}\n"
+        if rewrites:
+            server.call("BGREWRITEAOF")
+            wait_until(lambda: not evidence(tmp_path), "the end of the finding")
+    with start(tmp_path) as server:
+        assert server.call("GET", "later") == (b"1" if rewrites else None)
+
+
+@pytest.mark.parametrize("shell", shells.SHELLS)
+def test_finds_the_first_transaction_without_exec_whatever_the_values(tmp_path, shell):
+    parts, chance = tmp_path / "appendonlydir", random.Random(1)  # noqa: S311
+    parts.mkdir()
+    (parts / "a.manifest").write_text("file a.incr.aof seq 1 type i\n")
+    (parts / "left-over.incr.aof").write_bytes(resp.MULTI)
+    values = (b"MULTI", b"EXEC", b"\0\xff\r\n", b"x" * 5000)
+    for _ in range(30):
+        are_open = [chance.random() < 0.2 for _ in range(chance.randrange(5))]
+        text = b""
+        for is_open in are_open:
+            inside, after = (command(b"SET", b"key", chance.choice(values)) for _ in range(2))
+            text += resp.MULTI + inside + (b"" if is_open else resp.EXEC) + after
+        (parts / "a.incr.aof").write_bytes(text)
+        first = f"transaction {are_open.index(True) + 1} of a.incr.aof\n" if any(are_open) else ""
+        assert evidence(tmp_path, ("busybox", "sh") if shell == "busybox" else (shell,)) == first
+
+
+def test_doctor_and_verify_advise_a_rewrite_first():
+    spec = Spec(profile="plain")
+    facts = replace(seen(open_transaction="transaction 9 of 1.incr.aof"), guarded=False)
+    assert "persistence.loaded" in {diagnosis.id for diagnosis in of_facts(spec, facts)}
+    assert "bgrewriteaof" in finding(facts, "persistence.loaded", spec).do.splitlines()[0]

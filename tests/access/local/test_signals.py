@@ -1,0 +1,75 @@
+"""Who hears the signals that ask a program to end: whoever heard them before, in the end."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from sturdis.access.local import signals
+
+
+@pytest.fixture
+def heard():
+    """Hear SIGTERM as a program that uses Sturdis may; give what was heard."""
+    told: list[int] = []
+    before = signal.signal(signal.SIGTERM, lambda number, _frame: told.append(number))
+    yield told
+    signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.parametrize("number", signals.STOP_SIGNALS)
+def test_handlers_are_restored_after_cleanup(number):
+    before = signal.getsignal(number)
+    with signals.unwinding():
+        signals.ignore()
+        os.kill(os.getpid(), number)
+    with signals.ignored():
+        os.kill(os.getpid(), number)
+    assert signal.getsignal(number) == before
+
+
+def test_keeps_custom_signal_handler(heard):
+    with signals.unwinding():
+        os.kill(os.getpid(), signal.SIGTERM)
+        signals.ignore()
+        os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), signal.SIGTERM)
+    assert heard == [signal.SIGTERM, signal.SIGTERM]
+
+
+def test_termination_unwinds_like_ctrl_c():
+    with pytest.raises(KeyboardInterrupt), signals.unwinding():
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_deferred_signal_is_raised_after_the_block(number):
+    done = []
+
+    def asked_meanwhile() -> None:
+        with signals.deferred():
+            with signals.deferred():
+                os.kill(os.getpid(), number)
+                done.append("inner")
+            done.append("outer")
+        done.append("after")
+
+    with pytest.raises(KeyboardInterrupt):
+        asked_meanwhile()
+    assert done == ["inner", "outer"]
+
+
+def test_child_started_while_deferring_still_receives_signals():
+    script = "import signal; print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
+    with signals.deferred():
+        told = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert told.stdout == b"True\n"
+
+
+def test_block_without_a_signal_raises_nothing():
+    before = signal.getsignal(signal.SIGINT)
+    with signals.deferred():
+        pass
+    assert signal.getsignal(signal.SIGINT) == before

@@ -1,0 +1,208 @@
+"""The commands in messages, findings and errors run as printed, for each kind of target.
+
+A command is typed up to the end of its line, so prose after it fails the test.
+tests/cluster/test_watch.py does the same in Kubernetes.
+"""
+
+import contextlib
+import os
+import re
+import shlex
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.text.pasteable import commands_last
+from tests.support import archives
+from tests.support.clusters import clustered, owner
+from tests.support.running import sturdis
+from tests.support.sentinels import sentinel
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.tls_servers import Authority, start_tls_server
+from tests.support.watching import waiting
+from tests.targets import Site
+
+pytestmark = pytest.mark.tier("embedded")
+
+QUEUE, JOBS = "{a}", 20
+WAIT = f"bull:{QUEUE}:wait"
+SETTINGS = ("--appendonly", "yes", *archives.SETTINGS)
+PLACEHOLDER = re.compile(r" (?:ADDRESS|DIR|FILE|QUEUE|STORE|TARGET)\b")
+
+
+def site(folder, words, home, **environ):
+    return Site(words, {QUEUE: home}, os.environ | environ, folder)
+
+
+@contextlib.contextmanager
+def with_user(folder):
+    with start_server(folder / "data", *SETTINGS) as server:
+        server.call("ACL", "SETUSER", "keeper", "on", ">its own", "~*", "&*", "+@all")
+        server.call("CONFIG", "SET", "requirepass", "another")
+        home = Address(LOOPBACK, server.port, username="keeper", password="its own")
+        yield site(folder, [str(home)], home, REDISCLI_AUTH="its own")
+
+
+@contextlib.contextmanager
+def with_password_file(folder):
+    file = folder / "pass word"
+    file.write_text("its own")
+    with with_user(folder) as user:
+        yield site(folder, [*user.words, "--password-file", str(file)], user.homes[QUEUE])
+
+
+@contextlib.contextmanager
+def with_client_certificate(folder):
+    authority = Authority(folder / "authority")
+    files, (cert, key) = (authority.certificate(name, name) for name in ("jobs", "client"))
+    with start_tls_server(folder / "data", authority, files, *SETTINGS, clients="yes") as server:
+        options = ("--tls-ca", authority.ca, "--tls-cert", cert, "--tls-key", key)
+        words = [server.url, *options, "--tls-server-name", "jobs"]
+        yield site(folder, words, Address(LOOPBACK, server.plain_port))
+
+
+@contextlib.contextmanager
+def with_untrusted_certificate(folder):
+    authority = Authority(folder / "authority")
+    files = authority.certificate("jobs", "jobs")
+    with start_tls_server(folder / "data", authority, files, *SETTINGS) as server:
+        yield site(folder, [server.url, "--tls-insecure"], Address(LOOPBACK, server.plain_port))
+
+
+@contextlib.contextmanager
+def with_database(folder):
+    with start_server(folder / "data", *SETTINGS) as server:
+        home = Address(LOOPBACK, server.port, db=3)
+        yield site(folder, [str(home)], home)
+
+
+@contextlib.contextmanager
+def with_sentinel(folder):
+    with (
+        start_server(folder / "data", *SETTINGS) as server,
+        start_server(folder / "cache") as cache,
+        sentinel(folder / "sentinel", jobs=server.port, cache=cache.port) as watching,
+    ):
+        words = [f"redis://{LOOPBACK}:{watching.port}", "--master-name", "jobs"]
+        yield site(folder, words, Address(LOOPBACK, server.port))
+
+
+@contextlib.contextmanager
+def with_redis_cluster(folder):
+    with clustered(folder, binaries.find_embedded()) as nodes:
+        home = owner(nodes, QUEUE)
+        entry = next(node for node in nodes if node is not home)
+        yield site(folder, [f"redis://{LOOPBACK}:{entry.port}"], Address(LOOPBACK, home.port))
+
+
+TLS = pytest.mark.tier("redis-server")
+
+ARCHIVED = [
+    with_user,
+    with_password_file,
+    pytest.param(with_client_certificate, marks=TLS),
+    pytest.param(with_untrusted_certificate, marks=TLS),
+    with_database,
+    with_sentinel,
+]
+"""A Redis Cluster has no archive of its stream."""
+
+
+def add_jobs(target):
+    with Link(target.homes[QUEUE]) as link:
+        link.call_all(waiting(QUEUE, JOBS))
+
+
+def printed_commands(output):
+    commands = re.findall(r"(?<!\S)sturdis .*", output)
+    return [command for command in dict.fromkeys(commands) if not PLACEHOLDER.search(command)]
+
+
+def printed_restore(output):
+    restores = [command for command in printed_commands(output) if " restore " in command]
+    assert restores, output
+    return restores[0]
+
+
+def run(target, *words):
+    """Run a command, agree if it asks, and return all that it printed."""
+    done = sturdis(*words, env=target.environ, cwd=target.folder)
+    if "error[usage.not_agreed]" in done.stderr:
+        done = sturdis(*words, "--yes", env=target.environ, cwd=target.folder)
+    return done.stdout + done.stderr
+
+
+def type_in(target, command):
+    output = run(target, *shlex.split(command)[1:])
+    assert not re.search(r"error\[|\(error\)|^ERR ", output, re.MULTILINE), f"{command}\n{output}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ARCHIVED)
+def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
+    store, state = str(tmp_path / "store"), tmp_path / "state"
+    saved = state / "state.json"
+    with kind(tmp_path) as target, target.started("archive run", store) as archiver:
+        add_jobs(target)
+        next(line for line in archiver if line["event"] == "archive-following")
+        options = ("--archive", store, "--every", "1s", "--state", str(state))
+        with target.started("watch", *options) as messages:
+            wait_until(lambda: saved.exists() and QUEUE in saved.read_text(), "the first round")
+            target.call(QUEUE, "FLUSHALL")
+            notices = (notice for message in messages for notice in message["notices"])
+            event = next(notice for notice in notices if notice["id"] == "server.flushed")
+
+        def status():
+            return run(target, "archive", "status", *target.words, store)
+
+        wait_until(lambda: "sturdis restore" in status(), "the archiver has found the loss")
+        doctor = run(target, "doctor", *target.words, "--archive", store)
+        assert "before you restart the application" in event["do"]
+        undo, listing, *others = printed_commands(commands_last(event["do"]))
+        assert printed_restore(doctor).replace("file://", "") == listing
+        listed = sturdis(*shlex.split(listing)[1:], env=target.environ, cwd=target.folder).stdout
+        offered = [printed_restore(listed), printed_restore(status())]
+        for command in offered:
+            # These know that the flush took jobs of one database only; watch undoes it in all.
+            assert command.replace("file://", "").replace("/3 --to", " --to") == undo
+        type_in(target, undo)
+        assert target.call(QUEUE, "LLEN", WAIT) == JOBS
+        for command in (*others, offered[0]):
+            type_in(target, command)
+        assert target.call(QUEUE, "LLEN", WAIT) == JOBS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [*ARCHIVED, with_redis_cluster])
+def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
+    with kind(tmp_path) as target:
+        add_jobs(target)
+        target.call(QUEUE, "HSET", f"bull:{QUEUE}:meta", "paused", 1)
+        target.call(QUEUE, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        everything = ("--state", "waiting", "--export", "removed.jsonl")
+        for words in (
+            ("doctor",),
+            ("verify",),
+            ("queues", "remove", QUEUE, *everything),
+        ):
+            output = run(target, *words, *target.words)
+            commands = printed_commands(output)
+            assert commands, output
+            for command in commands:
+                type_in(target, command.replace(" SIZE", " 256mb"))
+        assert target.call(QUEUE, "LLEN", WAIT) == JOBS
+        assert not target.call(QUEUE, "HEXISTS", f"bull:{QUEUE}:meta", "paused")
+        assert b"noeviction" in target.call(QUEUE, "CONFIG", "GET", "maxmemory-policy")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ARCHIVED)
+def test_the_command_of_an_error_examines_the_same_server(kind, tmp_path):
+    with kind(tmp_path) as target:
+        target.call(QUEUE, "CONFIG", "SET", "appendonly", "no")
+        refusal = run(target, "copy", "--target", *target.words, "copy")
+        assert "error[target.no_aof]" in refusal
+        (command,) = printed_commands(refusal)
+        assert "fail[persistence.appendonly]" in run(target, *shlex.split(command)[1:])

@@ -1,0 +1,226 @@
+import shlex
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import structs
+
+from sturdis.cli.shared import unused_url
+from sturdis.errors import TargetError, UsageError
+from sturdis.model import address as addresses
+from sturdis.model import target
+from sturdis.model.address import Address, Sentinels, Tls
+from sturdis.model.commands import Commands
+from sturdis.model.spec import Spec
+from sturdis.model.target import RunningUp, TargetRequest, UpServer
+
+pytestmark = pytest.mark.pure
+
+
+def up(port: int, *, ephemeral: bool = False) -> RunningUp:
+    serving = UpServer(
+        "127.0.0.1", port, "http://m", "/d", ephemeral, "redis", "/r", "named", tested=True
+    )
+    return RunningUp(serving, Spec())
+
+
+def test_precedence_is_argument_then_variable_then_up():
+    environ = {"STURDIS_TARGET": "redis://b"}
+    assert target.choose(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
+    assert target.choose(TargetRequest(), environ, [up(1)]).address.host == "b"
+    assert target.choose(TargetRequest(), {}, [up(1)]).address == Address("127.0.0.1", 1)
+
+
+def test_application_password_is_used_only_for_its_server():
+    environ = {"REDIS_URL": "redis://app", "REDIS_PASSWORD": "its"}
+    assert target.choose(TargetRequest(), environ, []).address.password == "its"
+    assert target.choose(TargetRequest("redis://a"), environ, []).address.password is None
+    environ["REDISCLI_AUTH"] = "mine"
+    assert target.choose(TargetRequest(), environ, []).address.password == "mine"
+
+
+@pytest.mark.parametrize(
+    ("request_", "environ"), [(TargetRequest(""), {}), (TargetRequest(), {"STURDIS_TARGET": ""})]
+)
+def test_empty_target_does_not_fall_back_to_up(request_, environ):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(request_, environ, [up(1)])
+    assert refusal.value.code == "usage.address"
+
+
+def test_changing_commands_do_not_default_to_the_application_server():
+    environ = {"REDIS_URL": "redis://app"}
+    for verb in ("cli", "queues clean", "queues remove"):
+        with pytest.raises(TargetError) as refusal:
+            target.choose(TargetRequest(verb=(verb,)), environ, [])
+        assert refusal.value.code == "target.none"
+        assert "does not use REDIS_URL" in refusal.value.what
+    assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
+
+
+APP = {"REDIS_URL": "redis://user:secret@app"}
+
+
+@pytest.mark.parametrize(
+    ("request_", "environ", "ups", "why"),
+    [
+        (TargetRequest(), APP, [up(1)], "the running `up` takes precedence"),
+        (TargetRequest(), {"REDIS_HOST": "app"}, [up(1)], "the running `up` takes precedence"),
+        (TargetRequest(), {"REDIS_URL": "http://secret"}, [up(1)], "the running `up`"),
+        (TargetRequest(), {"REDIS_URL": "redis://localhost:1/3"}, [up(1)], "the running `up`"),
+        (TargetRequest(), APP | {"STURDIS_TARGET": "redis://b"}, [], "STURDIS_TARGET takes"),
+        (TargetRequest("redis://a"), APP, [], "the command line"),
+        (target.ClusterRequest("prod"), APP, [], "--context"),
+        (TargetRequest(), APP, [], ""),
+        (TargetRequest("redis://a"), APP | {"STURDIS_TARGET": "redis://app:6379"}, [], ""),
+        (TargetRequest(), {}, [up(1)], ""),
+        (TargetRequest("redis://app:6379"), APP, [up(1)], ""),
+        (TargetRequest(), {"REDIS_URL": "redis://:secret@localhost:1"}, [up(1)], ""),
+    ],
+)
+def test_explains_why_the_application_server_is_not_used(request_, environ, ups, why):
+    said = unused_url.explain(request_, environ, ups)
+    assert (f"is set, but not used: {why}" in said) if why else not said
+    assert "secret" not in said
+
+
+def test_read_only_verbs_use_host_port_and_password_variables():
+    environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
+    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    chosen = target.choose(reading, environ, [])
+    assert (chosen.address.host, chosen.address.port) == ("app", 7000)
+    assert (chosen.address.password, chosen.origin) == ("its", "REDIS_HOST")
+    assert target.choose(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
+    assert target.choose(reading, environ, [up(1)]).address.password is None
+    with pytest.raises(TargetError):
+        target.choose(TargetRequest(fallbacks=("REDIS_URL",)), environ, [])
+
+
+@pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
+def test_an_invalid_address_names_its_variable(variable):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(TargetRequest(), {variable: "http://h"}, [])
+    assert refusal.value.what == f"{variable} is not a valid address"
+
+
+def test_child_of_sentinel_up_follows_failover_unless_retargeted():
+    sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
+    at = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
+    found = [RunningUp(at, Spec()), up(3)]
+    environ = {"STURDIS_TARGET": at.first_url, "REDIS_SENTINELS": str(sentinels)}
+    assert target.choose(TargetRequest(), environ, found).address.port == 2
+    assert target.choose(TargetRequest(at.first_url), environ, found).address.port == 1
+    other = environ | {"STURDIS_TARGET": "redis://other"}
+    assert target.choose(TargetRequest(), other, found).address.host == "other"
+    assert target.choose(TargetRequest("redis://localhost:9"), {}, found).running == found[0]
+
+
+def test_finds_the_up_for_an_address():
+    assert target.choose(TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]).running == up(2)
+    assert target.choose(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
+
+
+def test_ambiguous_target_error_names_the_verb():
+    several = [up(1, ephemeral=True), up(2, ephemeral=True)]
+    with pytest.raises(TargetError) as told:
+        target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
+    assert told.value.do == "choose one: sturdis copy --target redis://127.0.0.1:1 'my dir'"
+    assert target.choose(TargetRequest(), {}, [*several, up(3)]).address.port == 3
+    with pytest.raises(TargetError) as told:
+        target.choose(TargetRequest(verb=("queues clean", "mails")), {}, several)
+    assert told.value.do == "choose one: sturdis queues clean --target redis://127.0.0.1:1 mails"
+
+
+@pytest.mark.parametrize(
+    ("address", "file", "variable", "password", "offered"),
+    [
+        ("redis://:a@h", None, "v", "a", False),
+        ("redis://h", "f", "v", "f", False),
+        ("redis://h", None, "v", "v", True),
+        ("redis://h", None, "", None, False),
+    ],
+)
+def test_most_specific_password_wins(address, file, variable, password, offered):
+    chosen = target.choose(TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []).address
+    assert (chosen.password, chosen.password_offered) == (password, offered)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        TargetRequest("redis://:a@h", "f"),
+        TargetRequest("redis://h", tls=Tls(ca="ca.pem")),
+        TargetRequest("unix:///r.sock", tls=Tls(ca="ca.pem")),
+        TargetRequest("rediss://h", tls=Tls(key="key.pem")),
+        TargetRequest(tls=Tls(ca="ca.pem")),
+    ],
+)
+def test_options_that_do_not_fit_the_address_are_refused(request_):
+    with pytest.raises(UsageError) as refusal:
+        target.choose(request_, {}, [up(1)])
+    assert refusal.value.code == "usage"
+
+
+FILE = st.none() | st.text(
+    st.characters(exclude_categories=("C", "Z"), include_characters=" "), min_size=1
+)
+
+
+@given(
+    st.sampled_from(["redis://u:s3cr3t@[::1]:1/2", "rediss://h", "unix://:s3cr3t@/a%20%27b?db=1"]),
+    st.builds(Tls, ca=FILE),
+)
+def test_target_arguments_are_complete_without_the_password(named, tls):
+    request = TargetRequest(named, tls=tls if named.startswith("rediss") else Tls())
+    chosen = target.choose(request, {}, [])
+    command = chosen.commands.redis()
+    assert "s3cr3t" not in command
+    verb, *words = shlex.split(command)[1:]
+    options = dict(zip(words[::2], words[1::2], strict=True))
+    assert verb == "cli"
+    told = addresses.parse(options["--target"])
+    assert str(told.with_lone_word_as_user()) == str(chosen.address)
+    assert options.get("--tls-ca") == request.tls.ca
+    assert options.get("--password-file") == (None if told.tls else "-")
+
+
+@pytest.mark.parametrize(
+    ("named", "ports", "is_repeated"),
+    [("7", [], True), ("7", [1], True), ("7", [1, 7], True), ("7/2", [7], True), ("7", [7], False)],
+)
+def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
+    url, found = f"redis://127.0.0.1:{named}", [*map(up, ports)]
+    chosen = target.choose(TargetRequest(), {"STURDIS_TARGET": url}, found)
+    assert chosen.commands.address == (url if is_repeated else None)
+    again = target.choose(TargetRequest(chosen.commands.address), {}, found)
+    assert again.address == chosen.address
+
+
+def test_advice_has_the_options_of_a_target_but_never_its_password():
+    environ = {"STURDIS_TARGET": "rediss://:s3cr3t@h"}
+    tls = Tls("ca.pem", "cert.pem", "key.pem")
+    chosen = target.choose(TargetRequest(tls=tls), environ, [])
+    files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
+    place = "--target rediss://h:6379 --password-file -"
+    assert chosen.commands.redis("ping") == f"sturdis cli {place} {files} ping"
+    typed = Commands(password_file="/run/my secret")
+    secret = TargetRequest(password="s3cr3t", commands=typed)
+    command = target.choose(secret, {}, [up(1)]).commands.redis("ping")
+    assert command == "sturdis cli --password-file '/run/my secret' ping"
+    assert "s3cr3t" not in repr(secret)
+
+
+def test_user_tls_and_database_are_read_beside_the_host():
+    environ = {"REDIS_HOST": "app", "REDIS_USERNAME": "jobs", "REDIS_TLS": "True", "REDIS_DB": "2"}
+    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    chosen = target.choose(reading, environ, [])
+    assert str(chosen.address) == chosen.commands.address == "rediss://jobs@app:6379/2"
+    assert target.choose(reading, environ | {"REDIS_TLS": "false"}, []).address.tls is None
+    assert str(target.choose(TargetRequest("redis://a"), environ, []).address) == "redis://a:6379"
+
+
+@pytest.mark.parametrize("name", ["REDIS_TLS", "REDIS_DB", "STURDIS_PROVIDER"])
+def test_a_variable_with_a_wrong_value_is_named(name):
+    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    with pytest.raises(UsageError, match=f"{name} is not valid"):
+        target.choose(reading, {"REDIS_HOST": "app", name: "maybe"}, [])

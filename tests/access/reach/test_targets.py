@@ -1,0 +1,121 @@
+"""The table of docs/targets.md, but for the pod: tests/cluster/test_targets.py."""
+
+import contextlib
+import os
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.model.address import Address
+from sturdis.model.aof.stamp import HISTORY_DIGITS, LIBRARY, READ, Stamp
+from tests import targets
+from tests.support.cli_commands import COMMANDS
+from tests.support.clusters import WELL, clustered
+from tests.support.sentinels import sentinel
+from tests.support.servers import LOOPBACK, start_server
+from tests.targets import QUEUES, Site
+
+pytestmark = pytest.mark.tier("embedded")
+
+SETTINGS = (*WELL, "--repl-diskless-sync-delay", "0")
+
+
+def at(server, db=0):
+    return Address(LOOPBACK, server.port, db)
+
+
+@contextlib.contextmanager
+def single(folder, db=0):
+    with start_server(folder / "server", *SETTINGS) as server:
+        yield at(server, db), dict.fromkeys(QUEUES, at(server, db))
+
+
+@contextlib.contextmanager
+def watched(folder):
+    with single(folder) as (master, homes), sentinel(folder / "sentinel", jobs=master.port) as one:
+        yield at(one), homes
+
+
+@contextlib.contextmanager
+def cluster(folder):
+    with clustered(folder, binaries.find_embedded()) as (first, second):
+        yield at(second), {"{a}": at(second), "{b}": at(first)}
+
+
+@contextlib.contextmanager
+def without_config(folder):
+    """Yield a server whose default user may not CONFIG, as on a managed one."""
+    users = ("default on nopass ~* &* +@all -config", "admin on nopass ~* &* +@all")
+    words = (word for user in users for word in ("--user", *user.split()))
+    with start_server(folder / "server", *SETTINGS, *words) as server:
+        yield at(server), dict.fromkeys(QUEUES, Address(LOOPBACK, server.port, username="admin"))
+
+
+KINDS = {
+    "single server": single,
+    "other database": lambda folder: single(folder, db=3),
+    "Sentinel": watched,
+    "Cluster": cluster,
+    "no CONFIG": without_config,
+}
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(kind, marks=pytest.mark.xdist_group(f"target {kind}")) for kind in KINDS],
+)
+def servers(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("target")
+    with KINDS[request.param](folder) as found, start_server(folder / "default") as default:
+        yield request.param, *found, default
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("verb", targets.parameters())
+def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
+    kind, named, homes, default = servers
+    default.call("CONFIG", "RESETSTAT")
+    environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(at(default)))
+    targets.cross(Site([str(named)], homes, environ, tmp_path), verb, kind)
+    asked = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
+    # `verify` in other tests asks every server of this machine which files it writes.
+    assert asked <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
+
+
+@pytest.mark.slow
+def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
+    with cluster(tmp_path) as (named, homes):
+        site = Site([str(named)], homes, os.environ, tmp_path)
+        with targets.elsewhere(site) as other, targets.archived(other) as store:
+            for verb, *words in (
+                ("archive status",),
+                ("archive prove",),
+                ("archive missing",),
+                ("restore", "--yes"),
+                ("restore", "--queue", "{a}", "--yes"),
+            ):
+                with pytest.raises(targets.RefusedError) as refusal:
+                    site.ask(verb, store, *words)
+                assert refusal.value.args[0] == "target.cluster", (verb, words)
+
+
+def test_the_table_has_every_verb_that_takes_a_target():
+    verbs = {name for name, command in COMMANDS.items() if isinstance(command, TargetCommand)}
+    only_our_own = {"down", "drill list", "drill run"}
+    assert verbs - only_our_own <= targets.VERBS.keys()
+    assert set(targets.table()) == {(v, kind) for v in targets.VERBS for kind in (*KINDS, "pod")}
+
+
+def test_sentinel_position_stamp_is_not_counted_or_restored(tmp_path):
+    own, archived = (Stamp(term, 1, "0" * HISTORY_DIGITS) for term in (1, 2))
+    with single(tmp_path) as (named, homes):
+        site = Site([str(named)], homes, os.environ, tmp_path)
+        site.call("{a}", "FUNCTION", "LOAD", own.code)
+        with targets.elsewhere(site) as other:
+            other.call("{a}", "FUNCTION", "LOAD", archived.code)
+            other.call("{a}", "FUNCTION", "LOAD", own.code.replace(LIBRARY, "theirs"))
+            with targets.archived(other) as store:
+                assert site.ask("restore", store, "--yes")[0]["libraries"] == 1
+        assert site.call("{a}", "FCALL", "theirs", 0) == 1
+        assert own.code.encode() in site.call("{a}", *READ)[0]

@@ -1,0 +1,244 @@
+"""Reads within the budget give what an unbounded read gives, or say what they left out."""
+
+import json
+import math
+import os
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.access.bullmq import events, reader
+from sturdis.access.bullmq.follow import Follower
+from sturdis.access.redis import room
+from sturdis.access.redis.client import Link, NoRoomError, ask
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports.journal import capture
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.model.address import Address
+from sturdis.model.bullmq.events import parse
+from sturdis.model.bullmq.queues import Queue
+from sturdis.queues import export_run
+from tests import matrix
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, leave_free, start_server, wait_until
+from tests.support.watching import waiting
+from tests.targets import Site
+
+QUEUE, OTHER = Queue("bull", "reports"), Queue("bull", "mails")
+LARGE = "x" * 3_000_000
+
+
+@pytest.mark.pure
+@given(st.lists(st.integers(0, 30)), st.integers(1, 40))
+def test_batches_keep_the_order_and_the_limit(sizes, limit):
+    batches = [sizes[batch] for batch in room.batches(sizes, limit)]
+    assert [size for batch in batches for size in batch] == sizes
+    assert all(sum(batch) <= limit or len(batch) == 1 for batch in batches)
+
+
+@pytest.mark.pure
+@given(
+    st.integers(1, 1 << 36),
+    st.integers(room.FULL_BYTES, 1 << 36),
+    st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
+)
+def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, policy):
+    info = {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
+    for purpose in ("look", "save"):
+        limits = room.room_of(info | {"errorstat_OOM": "count=7"}, purpose)
+        assert 2 * limits.batch <= limits.item
+        assert 2 * 1.25 * limits.item < free  # the allocator rounds up by at most a quarter
+        assert limits.batch < 10_000_000
+
+
+@pytest.mark.pure
+@given(st.integers(-1 << 20, 1 << 20), st.sampled_from(["look", "save", "change"]))
+def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
+    info = {"used_memory": "9000000", "maxmemory": str(9_000_000 + free)}
+    info |= {"maxmemory_policy": "volatile-lru", "db0": "keys=9,expires=1"}
+    assert room.room_of(info, purpose).item < 1 << 20
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("settings", "limit"),
+    [
+        ({}, math.inf),
+        ({"maxmemory-clients": "0", "client-output-buffer-limit": "normal 0 0 0"}, math.inf),
+        ({"maxmemory-clients": "5%"}, 50),
+        ({"maxmemory-clients": "70", "client-output-buffer-limit": "normal 60 0 0 slave 1"}, 60),
+    ],
+)
+def test_the_lowest_limit_on_client_buffers_counts(settings, limit):
+    assert room.client_limit(settings, maxmemory=1000) == limit
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path) as started:
+        started.call_all([*waiting("reports", 3), *waiting("mails", 3)])
+        yield started
+
+
+def linked(server, *rules):
+    server.call("ACL", "SETUSER", "reader", "on", "nopass", "~*", "allchannels", "+@all", *rules)
+    return Link(Address(LOOPBACK, server.port, username="reader"))
+
+
+def completed(queue, job, result, event_id="*"):
+    return (
+        "XADD",
+        queue.key("events"),
+        event_id,
+        "event",
+        "completed",
+        "jobId",
+        job,
+        "returnvalue",
+        result,
+    )
+
+
+def followed(link, follower):
+    """Return the events of each queue until the follower has no more; none may be missed."""
+    by_queue = {}
+    while batches := follower.read(Masters(link)):
+        for batch in batches:
+            assert not batch.gap
+            by_queue.setdefault(batch.queue, []).extend(batch.events)
+    return by_queue
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params())
+def test_pages_add_up_to_the_whole_key(row, tmp_path):
+    draw = random.Random(str(row))  # noqa: S311
+    values = [str(number) * draw.choice((1, 1, 20_000, 150_000)) for number in range(150)]
+    with start_server(tmp_path, server=row.server) as server:
+        for number, value in enumerate(values):
+            event = completed(QUEUE, number, value, f"{1 + number // 3}-{number % 3}")
+            server.call_all(
+                [event, ("RPUSH", "1:logs", value), ("HSET", "1:processed", number, value)]
+            )
+        whole = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
+        for rules, free in (((), 6 << 20), (["-memory"], 6 << 20), (["-@scripting"], 200 << 20)):
+            leave_free(server, free)
+            with linked(server, *rules) as link, Follower() as follower:
+                assert [*events.read(link, QUEUE)] == whole
+                assert [*events.read_range(link, QUEUE, "XREVRANGE", "+", "-")] == whole[::-1]
+                follower.follow(QUEUE, whole[0].id)
+                assert followed(link, follower) == {QUEUE: whole[1:]}
+                assert [*reader.read_keys(link, "list", [b"1:logs"])] == [values]
+                (outcomes,) = reader.read_keys(link, "hash", [b"1:processed"])
+                assert sorted(outcomes[1::2]) == sorted(values)
+
+
+def test_an_event_that_does_not_fit_is_cut(server):
+    server.call_all([completed(QUEUE, 1, LARGE), completed(QUEUE, 2, "2")])
+    leave_free(server, 2 << 20)
+    with linked(server) as link:
+        seen = [(event.job, event.is_cut, event.detail) for event in events.read(link, QUEUE)]
+    assert seen[-2:] == [(b"1", True, b"null"), (b"2", False, b"2")]
+
+
+def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
+    server.call_all([completed(QUEUE, 1, LARGE), completed(OTHER, 1, "1")])
+    leave_free(server, 2 << 20)
+    with Follower() as follower:
+        follower.follow(QUEUE)
+        follower.follow(OTHER)
+        with linked(server, "-@scripting") as link:
+            assert ([*followed(link, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
+        leave_free(server, 20 << 20)
+        with linked(server, "-@scripting") as link:
+            assert followed(link, follower)[QUEUE][-1].detail == LARGE.encode()
+        assert not follower.unread
+
+
+def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
+    server.call("DEL", QUEUE.key("events"))
+    server.call_all(
+        [("XADD", QUEUE.key("events"), "*", "event", "added", "jobId", job) for job in "123"]
+    )
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, 2 << 20)
+    unread = []
+    with linked(server) as link:
+        reading = capture.Reading(Block("bull", QUEUE.name, 0, 0), [*events.read(link, QUEUE)])
+        assert [*capture.read_jobs(link, {QUEUE: reading}, lambda: unread.append(1))]
+    saved = [(change.id, bool(change.fields)) for change in reading.block.changes]
+    assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
+
+
+def answer(server, *words):
+    done = sturdis(*words, "--target", f"redis://{LOOPBACK}:{server.port}", "--json")
+    return done.returncode, json.loads(done.stdout)
+
+
+@pytest.mark.slow
+def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
+    server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
+    leave_free(server, 2 << 20)
+    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    assert (status, exported["jobs"], exported["coverage"]["complete"]) == (3, 5, False)
+    status, found = answer(server, "queues", "find", "reports")
+    assert (status, len(found["jobs"]), found["unevaluated"]) == (3, 2, 1)
+    assert answer(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
+    assert "jobs of bull:reports were not read" in str(answer(server, "doctor")[1]["unseen"])
+    with linked(server) as link, pytest.raises(NoRoomError):  # a repair deletes what this has saved
+        export_run.export(link, tmp_path / "whole.jsonl")
+    server.call("HDEL", QUEUE.key("2"), "failedReason")
+    leave_free(server, 2 << 20)
+    assert answer(server, "queues", "remove", "reports", "2", "--yes")[0] == 0
+    assert server.call("EXISTS", QUEUE.key("2")) == 0
+
+
+def test_only_a_server_that_is_full_now_is_exported_whole(server):
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, 2 << 20)
+    assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
+    status, exported = answer(server, "queues", "export", "--output", "some.jsonl")
+    assert (status, exported["jobs"]) == (3, 5)
+    leave_free(server, 0)
+    status, exported = answer(server, "queues", "export", "--output", "all.jsonl")
+    assert (status, exported["jobs"]) == (0, 6)
+
+
+@pytest.mark.parametrize("rules", [(), ("-memory",)], ids=["all commands", "no MEMORY"])
+@pytest.mark.parametrize("field", ["name", "deid", "parentKey"])
+def test_names_are_measured_like_data(server, field, rules):
+    server.call("HSET", QUEUE.key("2"), field, LARGE)
+    leave_free(server, 2 << 20)
+    with linked(server, *rules) as link:
+        for command in (("HMGET", QUEUE.key("2"), "timestamp", field), ("HGETALL", QUEUE.key("2"))):
+            with pytest.raises(NoRoomError):
+                ask(link, [command])
+
+
+def test_a_large_scheduler_hides_no_other_job(server):
+    server.call("ZADD", QUEUE.key("repeat"), 1 << 42, "nightly")
+    server.call("HSET", QUEUE.key("repeat:nightly"), "name", "a", "every", 1000, "data", LARGE)
+    leave_free(server, 2 << 20)
+    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    assert (status, exported["jobs"]) == (3, 6)
+    assert answer(server, "queues", "check")[0] == 3
+
+
+@pytest.mark.slow
+def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
+    site = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+    words = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
+
+    def problems():
+        return str(answer(server, "archive", "status", "store")[1]["problems"])
+
+    with site.started(*words) as notices:
+        assert any(notice["event"] == "archive-exported" for notice in notices)
+    server.call("HSET", QUEUE.key("2"), "data", LARGE)
+    leave_free(server, 2 << 20)
+    with site.started(*words):
+        wait_until(lambda: "bull:reports:2 was not read" in problems(), "a failing status")
+        leave_free(server, 20 << 20)
+        wait_until(lambda: problems() == "[]", "a passing status")

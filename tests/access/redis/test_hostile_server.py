@@ -1,0 +1,157 @@
+"""Servers that lie: no verb runs out of memory or time, or lets them write to the terminal."""
+
+import collections
+import os
+import pty
+import re
+import socket
+import subprocess
+import threading
+
+import pytest
+
+from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
+from sturdis.access.redis.client import Link
+from sturdis.data.copy.server import CopySource
+from sturdis.errors import TargetError
+from sturdis.model import address as addresses
+from sturdis.model.address import Address
+from tests.support import liars
+from tests.support.running import STURDIS, running, sturdis
+
+MEMORY = 1_500_000
+"""Kilobytes of address space that a verb gets: what a reply may take, twice, and the program."""
+
+EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -x"
+"""What a client who may write keys can call a queue."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("verb", ["cli", "verify", "doctor", "copy"])
+@pytest.mark.parametrize("answer", [liars.endless_bulk, liars.huge_array, liars.nested_arrays])
+def test_endless_reply_is_cut_off(verb, answer, tmp_path):
+    with liars.lying(answer) as address:
+        words = {
+            "cli": ("--target", address, "get", "k"),
+            "copy": (str(tmp_path / "copy"), "--target", address),
+        }.get(verb, (address,))
+        limited = ("sh", "-c", f'ulimit -v {MEMORY}; exec "$@"', "sh", *STURDIS, verb, *words)
+        answered = subprocess.run(limited, capture_output=True, text=True, check=False)
+    assert answered.returncode in {1, 3, 13}, answered.stderr
+    assert "Traceback" not in answered.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [("verify", "--write"), ("doctor",)])
+@pytest.mark.parametrize("reply", [b"$5\r\nhello\r\n", b":5\r\n", b"*0\r\n", b"$-1\r\n"])
+def test_malformed_reply_is_not_an_internal_error(words, reply):
+    with liars.lying(liars.saying(reply)) as address:
+        answer = sturdis(*words, address)
+    assert answer.returncode in {1, 3, 13}, answer.stderr
+    assert "Traceback" not in answer.stderr
+
+
+def test_server_cannot_choose_files_that_copy_writes_or_removes(tmp_path):
+    precious = tmp_path / "precious"
+    precious.write_text("mine")
+    said = f"redis_version:8.0.2\r\nrun_id:{precious}\r\n".encode()
+    reply = b"$%d\r\n%s\r\n" % (len(said), said)
+    with liars.lying(liars.saying(reply)) as address:
+        source = CopySource(addresses.parse(address))
+        with pytest.raises(TargetError, match="does not answer as Redis"), source.keeping_history():
+            pass
+    assert precious.read_text() == "mine"
+
+
+def test_trickling_reply_times_out():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        over = threading.Event()
+
+        def drip() -> None:
+            while not over.wait(0.01):
+                theirs.sendall(b"x")
+
+        dripping = threading.Thread(target=drip)
+        dripping.start()
+        bounded = BoundedSocket(ours, seconds=0.2)
+        try:
+            with pytest.raises(UnboundedReplyError, match="did not end"):
+                collections.deque(iter(lambda: bounded.recv_into(bytearray(10)), 0), maxlen=0)
+        finally:
+            over.set()
+            dripping.join()
+
+
+def test_command_timeout_applies_until_the_reply_starts():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        bounded = BoundedSocket(ours, seconds=0)
+        threading.Timer(0.05, theirs.sendall, (b"+OK\r\n",)).start()
+        assert bounded.recv_into(bytearray(10)) == 5
+
+
+@pytest.mark.slow
+def test_server_output_cannot_control_the_terminal():
+    with liars.lying(liars.escapes) as address:
+        leader, follower = pty.openpty()
+        command = [*STURDIS, "cli", "--target", address, "get", "k"]
+        with subprocess.Popen(command, stdout=follower, stderr=follower) as process:
+            os.close(follower)
+            shown = b""
+            while part := _read(leader):
+                shown += part
+        os.close(leader)
+        answers = [sturdis(verb, address) for verb in ("verify", "doctor")]
+        piped = sturdis("cli", "--target", address, "get", "k").stdout
+    assert process.returncode == 1
+    assert b"nothing here" in shown
+    for text in (shown.decode(), *(answer.stdout + answer.stderr for answer in answers)):
+        assert not set(text) & {"\x1b", "\x07", "\x9b", "\u202e"}
+    assert "\x1b]0;owned\x07" in piped  # a program gets what was said
+
+
+def _read(terminal: int) -> bytes:
+    try:
+        return os.read(terminal, 1 << 16)
+    except OSError:  # how Linux tells that the other side is closed
+        return b""
+
+
+@pytest.mark.tier("embedded")
+def test_hostile_names_cannot_escape_printed_commands(tmp_path):
+    queue = f"bull:mail{EVIL}"
+    with running("--ephemeral", "--server", "embedded") as up:
+        up.cli("hset", f"{queue}:meta", "version", "bullmq:5.1.0")
+        up.cli("set", f"{queue}:id", "3")
+        up.cli("lpush", f"{queue}:wait", f"9{EVIL}", "77", "77")
+        up.cli("hset", f"{queue}:77", "data", "{}")
+        up.cli("hset", f"{queue}:5{EVIL}", "data", "{}")
+        told = sturdis("doctor", "-v", up.url).stdout
+        commands = [
+            line[line.index("sturdis cli") :].split("    ")[0]
+            for line in told.splitlines()
+            if "sturdis cli" in line
+        ]
+        assert commands, told
+        assert not re.search(r"(?m)^ *\\x1b", told), "what follows a line end passes for advice"
+        program = tmp_path / "sturdis"
+        program.write_text('#!/bin/sh\nprintf "%s\\0" "$@" >> "$0.ran"\n')
+        program.chmod(0o755)
+        environ = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+        for command in commands:
+            words = command.strip().partition(", or of")[0]
+            subprocess.run(["bash", "-c", words], cwd=tmp_path, env=environ, check=True)
+    given = (tmp_path / "sturdis.ran").read_text().split("\0")
+    assert any(word.startswith(f"{queue}:") for word in given), given
+    assert not (tmp_path / "owned").exists()
+
+
+@pytest.mark.slow
+def test_reports_oversized_reply():
+    with liars.lying(liars.endless_bulk) as address:
+        port = int(address.rpartition(":")[2])
+        with Link(Address("127.0.0.1", port)) as link, pytest.raises(TargetError) as refused:
+            link.call("GET", "k")
+    assert refused.value.code == "target.silent"
+    assert "longer than 256 MiB" in refused.value.why

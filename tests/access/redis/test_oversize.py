@@ -1,0 +1,190 @@
+"""A reply that the server rejects as too large is read again in smaller parts."""
+
+import json
+
+import pytest
+
+from sturdis.access.bullmq import reader
+from sturdis.access.bullmq.follow import Follower
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, NoRoomError, ask, packed
+from sturdis.access.redis.masters import Masters
+from sturdis.errors import TargetError
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, TcpProxy, start_server
+from tests.support.watching import waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+REPORTS, MAILS = Queue("bull", "reports"), Queue("bull", "mails")
+RESULT = "x" * 40_000
+LIMITS = {
+    "maxmemory-clients": "2mb",
+    "client-output-buffer-limit": "normal 2mb 0 0",
+}
+HARD_LIMIT = ("CONFIG", "SET", "client-output-buffer-limit", "normal 2mb 0 0")
+"""Unlike maxmemory-clients, it applies however fast the client reads."""
+
+
+def completed(queue, job, result):
+    return ("XADD", queue.key("events"), "*", "event", "completed", "jobId", job, "r", result)
+
+
+@pytest.fixture
+def server(tmp_path):
+    """Yield a server with 6 MB of events in one of two queues, and a user without CONFIG."""
+    with start_server(tmp_path) as started:
+        started.call_all([*waiting("reports", 3), *waiting("mails", 3)])
+        started.call_all([completed(REPORTS, number, RESULT) for number in range(150)])
+        started.call("ACL", "SETUSER", "reader", "on", "nopass", "~*", "+@all", "-config")
+        yield started
+
+
+def linked(port, user="reader"):
+    return Link(Address(LOOPBACK, port, username=user))
+
+
+def closed_connections(server):
+    stats = server.info("stats")
+    return int(stats["evicted_clients"]) + int(stats["client_output_buffer_limit_disconnections"])
+
+
+def follow_both(link):
+    """Return the completions of each queue, and the queues that were not read."""
+    completions = {REPORTS: [], MAILS: []}
+    with Follower() as follower:
+        follower.follow(REPORTS)
+        follower.follow(MAILS)
+        while batches := follower.read(Masters(link)):
+            for batch in batches:
+                completions[batch.queue] += (e for e in batch.events if e.kind == "completed")
+        return completions, follower.unread
+
+
+@pytest.mark.parametrize("setting", LIMITS)
+@pytest.mark.parametrize("user", ["default", "reader"])
+def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
+    server.call_all([completed(MAILS, 1, "sent"), ("CONFIG", "SET", setting, LIMITS[setting])])
+    with linked(server.port, user) as link:
+        completions, unread = follow_both(link)
+    assert [event.job for event in completions[REPORTS]] == [b"%d" % job for job in range(150)]
+    assert (len(completions[MAILS]), unread) == (1, {})
+    if user == "default":  # it sees the limit
+        assert closed_connections(server) == 0
+    elif setting == "maxmemory-clients":  # a reply that is sent at once is not counted
+        assert closed_connections(server) <= 1
+    else:
+        assert closed_connections(server) == 1
+
+
+def test_an_event_above_a_hidden_limit_is_cut(server):
+    server.call_all([completed(MAILS, 1, "x" * 5_000_000), completed(MAILS, 2, "sent")])
+    server.call(*HARD_LIMIT)
+    with linked(server.port) as link:
+        completions, _unread = follow_both(link)
+    assert [event.is_cut for event in completions[MAILS]] == [True, False]
+
+
+def test_only_the_job_above_a_hidden_limit_is_left_out(server):
+    server.call_all([("SELECT", 2), *waiting("mails", 3)])
+    server.call_all([("SELECT", 2), ("HSET", MAILS.key("2"), "data", "x" * 5_000_000)])
+    server.call_all([("DEL", MAILS.key("3")), HARD_LIMIT])
+    skipped = []
+    with linked(server.port) as link, keyspace.selected(link, 2):
+        batches = reader.skipping_large(
+            lambda ids: reader.read_jobs(link, MAILS, ids), [b"1", b"2", b"3"], skipped.append
+        )
+        assert [job.id for batch in batches for job in batch] == [b"1", b"3"]  # of database 2
+    assert skipped == [b"2"]
+
+
+class Refusing(TcpProxy):
+    """A stand-in for a provider that refuses an XREAD of many events, as Upstash does by size."""
+
+    def asks(self, sent):
+        if b"XREAD" in sent and b"COUNT\r\n$1\r\n1\r\n" not in sent:
+            return packed(("EVAL", 'return {err="ERR max request size exceeded"}', 0))
+        return None
+
+
+def test_events_are_read_in_pages_after_a_refusal(server):
+    server.call("DEL", MAILS.key("events"))
+    with Refusing(server.port) as proxy, linked(proxy.port) as link:
+        completions, unread = follow_both(link)
+    assert (len(completions[REPORTS]), unread) == (150, {})
+
+
+def test_a_queue_without_permission_does_not_block_the_others(server):
+    server.call_all([completed(MAILS, 1, "sent")])
+    server.call("ACL", "SETUSER", "reader", "resetkeys", "~bull:mails:*")
+    with linked(server.port) as link:
+        completions, unread = follow_both(link)
+    assert (len(completions[MAILS]), [*unread]) == (1, [REPORTS])
+
+
+def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):
+    with linked(server.port) as link:
+        ask(link, [("GET", MAILS.key("id"))])
+        server.call("CLIENT", "KILL", "USER", "reader")
+        with pytest.raises(TargetError, match="broke"):
+            ask(link, [("GET", MAILS.key("id"))])
+
+
+def test_a_read_does_not_continue_on_another_server(server, tmp_path):
+    with (
+        start_server(tmp_path / "other") as other,
+        TcpProxy(server.port) as proxy,
+        linked(proxy.port, "default") as link,
+    ):
+        ask(link, [("GET", MAILS.key("id"))])
+        proxy.target = other.port
+        server.kill()
+        with pytest.raises(TargetError, match="broke"):
+            ask(link, [("HGETALL", MAILS.key("1"))], measure=False)
+
+
+def test_a_single_reply_above_the_limit_is_reported_as_such(server):
+    server.call("HSET", MAILS.key("2"), "data", "x" * 5_000_000)
+    server.call(*HARD_LIMIT)
+    with linked(server.port) as link:
+        with pytest.raises(NoRoomError, match="bull:mails:2"):
+            ask(link, [("HGETALL", MAILS.key("2"))])
+        assert ask(link, [("LLEN", MAILS.key("wait"))]) == [3]
+
+
+class Breaking(TcpProxy):
+    """Ends each connection that reads the events of a queue."""
+
+    def asks(self, sent):
+        return b"QUIT\r\n" if b"XREVRANGE" in sent else None
+
+
+@pytest.mark.slow
+def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(server):
+    with Breaking(server.port) as proxy:
+        url = f"redis://{LOOPBACK}:{proxy.port}"
+        result = json.loads(sturdis("doctor", url, "--json").stdout)
+        headline = sturdis("doctor", url).stdout.splitlines()[0]
+    assert not result["coverage"]["complete"]
+    assert "no queue" not in headline
+    assert "unknown" in headline
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_safe"),
+    [
+        (["MULTI", "GET key", "EXEC"], True),
+        (["WATCH key", "MULTI", "DISCARD"], True),
+        (["WATCH key", "UNWATCH"], True),
+        (["MULTI", "NONSENSE", "EXEC"], True),
+        (["WATCH key"], False),
+        (["MULTI", "GET key"], False),
+        (["MULTI", "SELECT 1", "EXEC"], False),
+    ],
+)
+def test_a_connection_is_reopened_only_if_it_loses_no_state(server, lines, is_safe):
+    with linked(server.port) as link:
+        link.call_all([tuple(line.split()) for line in lines])
+        assert link.reopen() == is_safe

@@ -1,0 +1,269 @@
+"""What depends on a server's release, on every release of the matrix."""
+
+import json
+import os
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import limits
+from sturdis.data.restore import prove, run, snapshot
+from sturdis.data.restore.plan import Latest
+from sturdis.data.restore.run import RestoreRequest
+from sturdis.drill.events import Done
+from sturdis.drill.ledger import Fate
+from sturdis.errors import TargetError
+from sturdis.model import servers
+from tests import matrix
+from tests.support.archives import archiving, wait_until_stored
+from tests.support.loads import account, drain, events_in, load, unpromised, wait_for_events
+from tests.support.moves import AT_ONCE, Service, migrate, moved, two_servers, url
+from tests.support.running import error_code, running, sturdis
+from tests.support.servers import PATIENCE, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+REDIS_62, REDIS_72, REDIS_88 = (matrix.BY_NAME[f"redis-{line}"] for line in ("6.2", "7.2", "8.8"))
+EXPIRY_MS = 4_102_444_800_000
+LIBRARY = "#!lua name=mails\nredis.register_function('answer', function() return 42 end)"
+
+WRITES = (
+    ("SET", b"bytes\xff", b"\x00\r\n"),
+    ("SET", "lock", "1"),
+    ("PEXPIREAT", "lock", EXPIRY_MS),
+    ("RPUSH", "bull:mails:wait", *range(2_500)),
+    ("HSET", "bull:mails:1", "data", "{}", "timestamp", 1),
+    ("ZADD", "bull:mails:delayed", 7_000_000_000_004_096, "a", "0.5", "b"),
+    ("SADD", "bull:mails:stalled", "x", "y"),
+    *(("XADD", "bull:mails:events", f"{at}-0", "event", "added") for at in (1, 2, 3, 4)),
+    ("XDEL", "bull:mails:events", "4-0"),
+    ("XGROUP", "CREATE", "bull:mails:events", "audit", "0"),
+    ("XREADGROUP", "GROUP", "audit", "reader", "COUNT", 2, "STREAMS", "bull:mails:events", ">"),
+    ("SELECT", 3),
+    ("SET", "elsewhere", "1"),
+)
+
+READS = (
+    ("GET", b"bytes\xff"),
+    ("LRANGE", "bull:mails:wait", 0, -1),
+    ("HMGET", "bull:mails:1", "data", "timestamp"),
+    ("ZRANGE", "bull:mails:delayed", 0, -1),
+    ("ZCOUNT", "bull:mails:delayed", 7_000_000_000_004_096, 7_000_000_000_004_096),
+    ("SORT", "bull:mails:stalled", "ALPHA", "LIMIT", 0, 9),
+    ("XRANGE", "bull:mails:events", "-", "+"),
+    ("XPENDING", "bull:mails:events", "audit"),
+    ("SELECT", 3),
+    ("GET", "elsewhere"),
+)
+
+
+def contents(server):
+    """Return the data of `WRITES` in a form that is the same on every release."""
+    stream = server.call("XINFO", "STREAM", "bull:mails:events")
+    seconds_left, (now, _micros) = server.call_all([("TTL", "lock"), ("TIME",)])
+    assert abs(int(now) + seconds_left - EXPIRY_MS // 1000) < PATIENCE
+    return stream[stream.index(b"last-generated-id") + 1], server.call_all(READS)
+
+
+def release(row):
+    return binaries.inspect(row.server).release
+
+
+def archive_of(row, folder, *writes):
+    """Return an archive with `WRITES` in its stream, and what the server had."""
+    store = open_store(f"file://{folder}/store")
+    with (
+        start_server(folder / "live", *AT_ONCE, server=row.server) as live,
+        archiving(live, store) as archiver,
+    ):
+        archiver.next(Followed)
+        live.call_all([*writes, *WRITES])
+        wait_until_stored(live)
+        return str(store), contents(live)
+
+
+def restore_into(store, target):
+    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _found: None)
+
+
+@pytest.mark.parametrize("row", matrix.params())
+def test_the_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
+    with start_server(tmp_path, server=row.server) as server:
+        server.call("SAVE")
+    written = servers.format_of((tmp_path / "dump.rdb").read_bytes())
+    assert written.version == dict(servers.NEWEST_RDB[row.product])[row.release]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", matrix.params())
+def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
+    with start_server(tmp_path / "source", *AT_ONCE, server=source.server) as leader:
+        leader.call_all(WRITES)
+        payload = leader.call("DUMP", "bull:mails:events")
+        for row in (row for row in matrix.ALL_ROWS if not row.missing()):
+            with start_server(tmp_path / str(row), server=row.server) as other:
+                is_accepted = other.call("RESTORE", "key", 0, payload) == b"OK"
+                assert is_accepted == servers.accepts_dump(release(row), release(source)), row
+                if not servers.can_follow(release(row), release(source), relaxed=True):
+                    continue
+                other.call("CONFIG", "SET", "rdb-version-check", "relaxed")
+                other.call("REPLICAOF", "127.0.0.1", leader.port)
+                wait_until(lambda: other.call("EXISTS", "lock") == 1, f"{row} has the data")
+                other.call("REPLICAOF", "NO", "ONE")
+                assert contents(other) == contents(leader), row
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params())
+def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path):
+    has_functions = row.can_run_up
+    store, before = archive_of(row, tmp_path, *[("FUNCTION", "LOAD", LIBRARY)] * has_functions)
+    program = row.server
+    os.environ["PATH"] = ""  # only the embedded server is left
+    with start_server(tmp_path / "target", server=program) as target:
+        restore_into(store, target)
+        assert contents(target) == before
+        assert not has_functions or target.call("FCALL", "answer", 0) == 42
+
+
+@pytest.mark.parametrize(
+    ("archived", "installed", "is_warned"),
+    [
+        ("redis 8.8.0", "valkey 9.1.2", False),
+        ("redis 8.8.0", "redis 7.0.15", True),
+        ("redis 99.0.0", "valkey 9.1.2", False),
+        ("valkey 99.0.0", "valkey 9.1.2", False),
+        ("redis 99.0.0", "redis 7.0.15", True),
+    ],
+)
+def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, installed, is_warned):
+    warnings = limits.limits(servers.parse_release(archived), [servers.parse_release(installed)])
+    assert any("no server on this machine" in warning.what for warning in warnings) == is_warned
+
+
+@pytest.mark.slow
+@pytest.mark.tier(REDIS_62.tier)
+@pytest.mark.parametrize(
+    ("write", "why"),
+    [
+        (("FUNCTION", "LOAD", LIBRARY), "functions"),
+        (("HSETEX", "hash", "EX", 9_000, "FIELDS", 1, "field", 1), "hash fields"),
+        (("ARSET", "array", 0, "a"), "the type array"),
+    ],
+)
+@pytest.mark.tier(REDIS_88.tier)
+def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
+    store, _before = archive_of(REDIS_88, tmp_path, write)
+    request = RestoreRequest(store, Latest(), REDIS_88.server)
+    with start_server(tmp_path / "target", server=REDIS_62.server) as target:
+        with pytest.raises(TargetError) as refused:
+            run.restore_into(request, url(target), lambda _found: pytest.fail("it asked"))
+        assert why in refused.value.why
+        assert target.call("DBSIZE") == 0
+
+
+@pytest.mark.tier(REDIS_72.tier)
+def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
+    store, _before = archive_of(REDIS_72, tmp_path)
+    os.environ["PATH"] = ""
+    with start_server(tmp_path / "target", server=REDIS_72.server) as target:
+        target.call("ACL", "SETUSER", "default", "-xgroup")
+        with pytest.raises(TargetError) as refused:
+            restore_into(store, target)
+        assert "is removed again" in refused.value.why
+        assert target.info("keyspace") == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tmp_path):
+    store, log = open_store(f"file://{tmp_path}/store"), tmp_path / "log"
+    program = row.server if row.can_run_up else None
+    with (
+        start_server(tmp_path / "live", *AT_ONCE, server=row.server) as live,
+        archiving(live, store) as archiver,
+    ):
+        archiver.next(Followed)
+        with load(live, log, "python", rate=100.0) as jobs:
+            wait_for_events(log, Done, 20)
+            assert not prove.prove(url(live), str(store), program).differences
+            assert snapshot.make(str(store), program).size > 0
+            wait_for_events(log, Done, events_in(log, Done) + 20)
+            jobs.end()
+        proof = prove.prove(url(live), str(store), program)
+    assert proof.jobs > 0
+    assert not proof.differences
+
+
+@pytest.mark.slow
+@pytest.mark.tier(REDIS_88.tier)
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
+    log = tmp_path / "log"
+    with (
+        two_servers(tmp_path, row.server, REDIS_88.server) as (old, new),
+        Service(old) as service,
+        load(service.address, log, "python", rate=50.0) as jobs,
+    ):
+        wait_for_events(log, Done, 20)
+        assert moved(old, new, service).strays == 0
+        wait_for_events(log, Done, events_in(log, Done) + 20)
+        jobs.stop_adding()
+        jobs.wait_until_added(PATIENCE)
+        drain(service.address)
+        jobs.end()
+        told = account(service.address, log)
+    assert not unpromised(log)
+    assert told.fates == {Fate.PROCESSED: told.asked}
+    assert (told.duplicates, told.done_twice) == ({}, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_keys_are_copied_to_valkey_and_back(row, tmp_path):
+    with two_servers(tmp_path, row.server) as (old, new):
+        old.call_all(WRITES)
+        before = contents(old)
+        there = migrate(old, new, "--copy")
+        assert there.returncode == 0, there.stderr
+        assert contents(new) == before
+        old.call_all([("REPLICAOF", "NO", "ONE"), ("FLUSHALL",)])
+        back = migrate(old, new, "--abort", "--copy")
+        assert back.returncode == 0, back.stderr
+        assert contents(old) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
+def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
+    with running("--data", str(tmp_path / "data"), "--server", row.server) as up:
+        assert up.ready["tested"]
+        up.cli("set", "kept", "1")
+        report = json.loads(sturdis("verify", "--json").stdout)
+        copied = json.loads(sturdis("copy", str(tmp_path / "copy"), "--json").stdout)
+    verdicts = {found["id"]: found["verdict"] for found in report["checks"]}
+    assert verdicts["server.version"] == "pass"
+    assert not {"fail", "unknown"} & {*verdicts.values()}
+    assert copied["server"] == str(release(row))
+    with running("--data", copied["folder"]) as up:
+        assert (up.ready["server"], up.cli("get", "kept").strip()) == (copied["server"], "1")
+
+
+@pytest.mark.tier(REDIS_62.tier)
+def test_redis_62_is_verified_and_refused_where_it_cannot_work(tmp_path):
+    up = sturdis("up", "--ephemeral", "--server", REDIS_62.server)
+    assert error_code(up) == "server.too_old"
+    with (
+        start_server(tmp_path / "old", "--appendonly", "yes", server=REDIS_62.server) as old,
+        start_server(tmp_path / "new") as new,
+    ):
+        copied = sturdis("copy", str(tmp_path / "copy"), "--target", url(old))
+        assert error_code(copied) == "server.too_old"
+        assert not (tmp_path / "copy").exists()
+        assert "too old to move to" in migrate(new, old).stderr
+        report = json.loads(sturdis("verify", url(old), "--write", "--json").stdout)
+    findings = {found["id"]: found for found in report["checks"]}
+    assert "clients can run code" in findings["server.defects"]["seen"]
+    assert not [check for check, found in findings.items() if found["verdict"] == "unknown"]

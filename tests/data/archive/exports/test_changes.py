@@ -1,0 +1,240 @@
+"""Exports that read only changes: they hold what a full export holds, for fewer commands."""
+
+import json
+import random
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports import cost, storage, taking
+from sturdis.data.archive.exports.changes import Baseline
+from tests.support.export_sites import HOUR_MS, MANAGED, Site, application, plant, waiting
+from tests.support.servers import start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+node = pytest.mark.tier("node")
+
+
+class Exports(Site):
+    """Exports of which each builds on the one before."""
+
+    def __init__(self, server, folder, baseline):
+        super().__init__(server, folder / "store")
+        self.baseline, self.full = baseline, Site(server, folder / "full")
+        self.last, self._reached = None, at_address(self.url)
+
+    def export(self, checkpoint=lambda: None):
+        self.last = taking.take(
+            self._reached, self.store, 60_000, checkpoint,
+            previous=self.last, baseline=self.baseline,
+        )  # fmt: skip
+        return self.last
+
+    def commands(self):
+        """Return how many the server has counted for one export."""
+        before = int(self.server.info("stats")["total_commands_processed"])
+        self.export()
+        return int(self.server.info("stats")["total_commands_processed"]) - before - 1
+
+    def compare(self, after=""):
+        ours, full = self.export(), self.full.export()
+        found, expected = content(self.store, ours), content(self.full.store, full)
+        for name in found.keys() | expected.keys():
+            assert found.get(name) == expected.get(name), after
+        assert [one.counts for one in ours.queues] == [one.counts for one in full.queues], after
+
+
+def content(store, record):
+    """Return the lines of an export by what they describe, without what differs by chance."""
+    found = {}
+    for line in map(json.loads, b"".join(storage.read(store, record)).splitlines()[1:-1]):
+        del line["file"]
+        line["dependencies"] = sorted(line.get("dependencies", ()))
+        # An expiry is worked out from two clocks.
+        line["expires"], line["deduplication"] = (
+            "expires" in line,
+            line.get("deduplication", [])[:1],
+        )
+        name = (line["db"], line["queue"], line.get("kind"), line.get("id"), line.get("key"))
+        assert found.setdefault(name, line) is line
+    return found
+
+
+@pytest.fixture
+def site(tmp_path):
+    with (
+        start_server(tmp_path / "live", *MANAGED) as server,
+        closing(Baseline(HOUR_MS)) as baseline,
+    ):
+        yield Exports(server, tmp_path, baseline)
+
+
+HELPERS = """
+const opened = {};
+const worker = (one) => (opened[one] ??= new library.Worker(one, null, { connection }));
+globalThis.refused = (error) => { if (error instanceof ReferenceError) throw error; };
+globalThis.take = (one) => worker(one).getNextJob('t', { block: false });
+globalThis.done = async (one) => (await take(one))?.moveToCompleted('done', 't', false);
+globalThis.fail = async (one) => (await take(one))?.moveToFailed(new Error('no'), 't', false);
+globalThis.first = async (one, state) => (await queue(one).getJobs([state], 0, 0)).at(0);
+"""
+
+STEPS = (
+    "",
+    "await add(q); await add(q, { lifo: true }); await add(q, { priority: 2 });",
+    "await add(q, { removeOnComplete: true, lifo: true }); await done(q);",
+    "await add(q, { removeOnComplete: 1, lifo: true }); await done(q);",
+    "await add(q, { delay: 3600000 });",
+    "await (await first(q, 'delayed'))?.changeDelay(7200000);",
+    "await (await first(q, 'delayed'))?.promote();",
+    "await (await first(q, 'prioritized'))?.changePriority?.({ priority: 7 });",
+    "await addFlow('mails', 'parts');",
+    "await addFlow(q);",
+    "await done('parts');",
+    "await done(q); await done(q);",
+    "await fail(q);",
+    "await add(q, { attempts: 3, lifo: true }); await fail(q);",
+    "await (await first(q, 'failed'))?.retry();",
+    "globalThis.running = await take(q);",
+    "if (await globalThis.running?.isActive()) await running.log('step');",
+    "await globalThis.running?.moveToCompleted('done', 't', false);",
+    "await (await first(q, 'wait'))?.remove();",
+    "await queue(q).remove('order:7:a'); await add(q, { jobId: 'order:7:a' });",
+    "await add(q, { deduplication: { id: 'once' } });",
+    "await queue(q).removeDeduplicationKey?.('once'); await add(q);",
+    "await schedule(q, 1800000);",
+    "await queue(q).removeJobScheduler?.('tick');",
+    "await queue(q).pause();",
+    "await queue(q).resume();",
+    "await queue(q).clean(0, 1, 'completed');",
+    "await queue(q).drain(); await add(q);",
+    "await done(q); await (await queue(q).client).xtrim(`bull:${q}:events`, 'MAXLEN', 1);",
+    "await queue(q).obliterate({ force: true }); await add(q); await add(q);",
+    "await add(`new-${serial}`);",
+)
+
+
+@pytest.mark.slow
+@node
+@pytest.mark.parametrize(("package", "seed"), [("bullmq", 1), ("bullmq-5", 2), ("bullmq-4", 3)])
+def test_incremental_export_equals_full_export_after_every_step(site, package, seed):
+    draw = random.Random(seed)  # noqa: S311  no secret
+    with application(site, package) as app:
+        app(HELPERS.replace("\n", " "))
+        app("await fill('mails'); await fill('parts'); await addFlow('mails', 'parts');")
+        site.compare()
+        for step in draw.sample(STEPS, len(STEPS)):
+            name = draw.choice(("mails", "parts"))
+            # BullMQ refuses some steps in some states, such as the removal of a locked job.
+            app(f"const q = '{name}'; try {{ {step} }} catch (error) {{ refused(error); }}")
+            site.compare(f"{name}: {step}")
+            assert site.last.full_ms is not None
+
+
+@node
+def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(site):
+    with application(site) as app:
+        app(HELPERS.replace("\n", " "))
+        app("await addFlow('mails', 'parts'); await schedule('clock', 3600000);")
+        site.export()
+        app("await done('parts'); await add('mails', { delay: 3600000 });")
+        site.export()
+        last, full = site.export(), site.full.export()
+        site.server.call("FLUSHALL")
+        done = json.loads(site.try_restore("--all-queues", "--no-pause", "--json").stdout)
+        assert (done["jobs"], done["schedulers"]) == (full.jobs, 1) == (last.jobs, 1)
+        app("for (let n = 0; n < 4; n++) await done('parts'); await done('mails');")
+        assert app("return queue('mails').getCompletedCount()") == 1
+    site.compare()
+
+
+@pytest.mark.slow
+@node
+def test_export_under_load_misses_no_job_and_keeps_flows_consistent(site):
+    with application(site) as app:
+        app("await fill('idle'); work('mails', 2); work('parts', 2); produce('mails');")
+        for number in range(1, 9):
+            app("await add('mails', { delay: 3600000 });")
+            app("for (let n = 0; n < 3; n++) await addFlow('mails', 'parts');")
+            lines = content(site.store, site.export()).values()
+            jobs = {f"bull:{one['queue']}:{one['id']}": one for one in lines if "state" in one}
+            assert site.last.queues[1].counts["delayed"] == number
+            for child in (key for job in jobs.values() for key in job["dependencies"]):
+                assert jobs[child]["state"] != "completed"
+        app("await stopProducing(); await Promise.all(workers.map((one) => one.close()));")
+    site.compare()
+
+
+@pytest.mark.slow
+@node
+def test_bull_has_no_events_and_is_always_read(site):
+    with application(site, "bull") as app:
+        app("await fill('mails');")
+        site.export()
+        app("await (await queue('mails').getJob('order-7')).update({ number: 0 });")
+    site.compare()
+
+
+@pytest.mark.slow
+def test_command_count_follows_changes_and_matches_the_estimate(site):
+    plant(site.server, "mails", 600)
+    plant(site.server, "other", 5)
+    full, first = site.commands(), site.last
+    assert full > 2 * 600
+    assert first.commands == pytest.approx(full, abs=10)
+    idle = site.commands()
+    assert idle <= 30
+    assert cost.of_a_day(first).idle == pytest.approx(24 * full + 1416 * idle, rel=0.2)
+    plant(site.server, "mails", 1)
+    one = site.commands()
+    assert cost.of_a_day(first).busy >= 24 * full + 1416 * one
+    plant(site.server, "mails", 50)
+    assert site.commands() <= one + 3 * 50
+    assert site.last.jobs == 656
+    assert cost.of_a_day(replace(first, full_every_ms=0)).idle == pytest.approx(
+        1440 * full, rel=0.1
+    )
+
+
+def test_a_change_without_an_event_waits_for_the_next_full_export(site):
+    def data():
+        return content(site.store, site.export())[0, "mails", None, "1", None]["fields"]["data"]
+
+    plant(site.server, "mails", 2)
+    first = site.export()
+    site.server.call("HSET", "bull:mails:1", "data", '{"new":1}')
+    assert (data(), site.last.full_ms) == ("{}", first.time_ms)
+    site.baseline.full_every_ms = 1
+    assert (data(), site.last.full_ms) == ('{"new":1}', None)
+
+
+def test_jobs_that_are_written_or_moved_without_an_event_are_exported(site):
+    plant(site.server, "mails", 3)
+    site.export()
+    site.server.call("COPY", "bull:mails:1", "bull:mails:silent")
+    site.server.call("RPUSH", "bull:mails:wait", "silent")
+    site.compare("a new job")
+    site.server.call("DEL", "bull:mails:wait")
+    site.compare("a deleted list")
+    plant(site.server, "mails", 1)
+    site.compare("orphans beside a new job")
+    site.server.call("LPUSH", "bull:mails:wait", "2")
+    site.compare("an orphan that is listed again")
+    assert waiting(site.server) == ["4", "2"]
+
+
+def test_includes_child_added_to_an_idle_queue_during_export(site):
+    plant(site.server, "mails", 1)
+    plant(site.server, "parts", 1)
+    site.export()
+    plant(site.server, "mails", 1)
+
+    def add_child():
+        if site.server.call("SADD", "bull:mails:2:dependencies", "bull:parts:2"):
+            plant(site.server, "parts", 1)
+
+    _mails, parts = site.export(add_child).queues
+    assert (parts.jobs, parts.progress.last_id) == (2, 2)

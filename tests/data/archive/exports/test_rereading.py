@@ -1,0 +1,238 @@
+"""What the journal reads after events: amid an accident, from afar, and after an eviction."""
+
+import threading
+from contextlib import closing
+
+import pytest
+
+from sturdis.access.bullmq.follow import Follower
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import storage, taking
+from sturdis.data.archive.exports.journal.capture import Reading
+from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
+from sturdis.data.archive.exports.journal.rereader import Rereader
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.data.archive.exports.run import Missed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model.bullmq.queues import Queue
+from tests import matrix
+from tests.support.journals import Journaled, node_application
+from tests.support.servers import LOOPBACK, TcpProxy, start_server
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+HOUR_MS = 3_600_000
+
+REDIS_6 = matrix.BY_NAME["redis-6.2"]
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "live") as started:
+        yield started
+
+
+@pytest.fixture
+def app(server, request):
+    with node_application(server.port, getattr(request, "param", "bullmq")) as run:
+        yield run
+
+
+class Flushing(TcpProxy):
+    """Holds requests back while it is not open, and flushes the server before one of them."""
+
+    def __init__(self, server):
+        super().__init__(server.port)
+        self.server, self.is_open, self.requests_left = server, threading.Event(), -1
+        self.is_open.set()
+
+    def asks(self, _sent):
+        self.is_open.wait()
+        self.requests_left -= 1
+        if self.requests_left == 0:  # and the application goes on at once
+            self.server.call_all([("FLUSHALL",), ("HSET", "bull:mails:meta", "version", "new")])
+
+
+BEFORE = """
+const opts = (jobId) => ({ jobId, ignoreDependencyOnFailure: true });
+const children = ['a', 'b'].map((id) => ({ name: 'child', queueName: 'parts', opts: opts(id) }));
+await flows.add({ name: 'parent', queueName: 'mails', opts: { jobId: 'parent' }, children });
+await add('mails', { jobId: 'once', delay: 3600000, deduplication: { id: 'once', ttl: 3600000 } });
+await queue('mails').setGlobalConcurrency(4);
+await queue('mails').upsertJobScheduler('tick', { pattern: '0 0 29 2 *' }, { name: 'tick' });
+"""
+
+MEANWHILE = """
+const worker = new library.Worker('parts', null, { connection });
+await (await worker.getNextJob('token')).moveToFailed(new Error('no'), 'token', false);
+await worker.close();
+await (await queue('mails').getJob('once')).changeDelay(7200000);
+await add('mails', { deduplication: { id: 'once', ttl: 3600000 } });
+await queue('mails').upsertJobScheduler('tick', { pattern: '0 1 29 2 *' }, { name: 'tick' });
+"""
+
+
+def lost_in_a_flush(server, app, store, requests):
+    """Flush before a request of the journal. Return the lost lines; None if it sends fewer."""
+    server.call("FLUSHALL")
+    app(BEFORE.replace("\n", " "))
+    direct = at_address(f"redis://{LOOPBACK}:{server.port}")
+    with Flushing(server) as proxy:
+        behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        with closing(Recorder(behind_proxy, store, lambda _notice: None, USUAL)) as journal:
+            taking.take(direct, store, HOUR_MS, journal=journal)
+            journal.sync()
+            proxy.is_open.clear()
+            app(MEANWHILE.replace("\n", " "))
+            proxy.requests_left = requests
+            proxy.is_open.set()
+            journal.sync()
+            if proxy.requests_left > 0:
+                return None
+            (loss,) = taking.take(direct, store, HOUR_MS, journal=journal).losses
+    return [line for line, _content in storage.lines(store, storage.record_of(store, loss))]
+
+
+def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_path):
+    for requests in range(1, 100):
+        lines = lost_in_a_flush(server, app, open_store(str(tmp_path / str(requests))), requests)
+        if lines is None:
+            break
+        mails = [line for line in lines if line.queue == "mails"]
+        jobs = {line.id: line for line in mails if line.kind == "job"}
+        children = {*jobs["parent"].dependencies, *jobs["parent"].failed[::2]}
+        assert children == {"bull:parts:a", "bull:parts:b"}, requests
+        assert (jobs["once"].state, jobs["once"].deduplication[0]) == ("delayed", "once"), requests
+        (scheduler,) = (line for line in mails if line.kind == "scheduler")
+        assert f"repeat:tick:{scheduler.next}" in jobs, requests
+        assert mails[-1].settings["concurrency"] == "4", requests
+    assert 10 < requests < 99
+
+
+class CountingLink(Link):
+    round_trips = 0
+    settings_reads = 0
+
+    def call_all(self, commands):
+        if commands and commands[0][:2] == ("CONFIG", "GET"):
+            # The client limits are read once per connection, before its first large reply.
+            self.settings_reads += 1
+        elif commands and commands[0][0] != "INFO":  # that depends on the time
+            self.round_trips += 1
+        return super().call_all(commands)
+
+
+def test_more_queues_take_no_more_round_trips(server, app):
+    def round_trips(numbers):
+        names = [Queue("bull", f"q{number}") for number in numbers]
+        for queue in names:
+            app(f"await add('{queue.name}');")
+        with CountingLink(address) as link, Masters(link) as masters, Follower() as follower:
+            for queue in names:
+                follower.follow(queue)
+            follower.read(masters)
+            for queue in names:
+                app(f"await addFlow('{queue.name}'); await add('{queue.name}', {{ delay: 1e7 }});")
+            link.round_trips = 0
+            rereader = Rereader(new_block, lambda _block: None, pytest.fail)
+            with rereader.relatives:
+                batches = follower.read(masters)
+                readings = {
+                    each.queue: Reading(new_block(each.queue), each.events) for each in batches
+                }
+                rereader.read(masters, readings)
+                rereader.poll(masters, names, follower.cursors)
+            read = [
+                change for each in readings.values() for change in each.changes if change.fields
+            ]
+            assert len(read) == 6 * len(names)
+            assert link.settings_reads <= 1
+            return link.round_trips
+
+    def new_block(queue):
+        return Block(queue.prefix, queue.name, 0, 0)
+
+    address = at_address(f"redis://{LOOPBACK}:{server.port}").address
+    assert round_trips(range(1)) == round_trips(range(1, 13))
+
+
+def evict(server, *keys):
+    server.call_all([("EXPIRE", key, 86400) for key in keys])
+    server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru", "maxmemory", 1)
+    server.call("CONFIG", "SET", "maxmemory", 0, "maxmemory-policy", "allkeys-lru")
+
+
+@pytest.mark.parametrize("retention", ["undefined", "{ count: 0 }"])
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_a_job_that_has_run_without_its_data_is_offered(
+    server, app, tmp_path, retention, is_exported
+):
+    is_certain = is_exported or retention == "undefined"  # otherwise no trace of it is left
+    restored = [2, 4] if is_certain else [1, 2, 3, 4, 5]
+    site = Journaled(server.port, tmp_path / "store")
+    app("for (let n = 0; n < 5; n++) await add('mails');")
+    with site.running():
+        pass
+    evict(server, "bull:mails:2", "bull:mails:4", "bull:mails:id")
+    if is_exported:
+        with site.running():
+            pass
+    app(
+        f"const options = {{ connection, removeOnComplete: {retention} }};"
+        "const worker = new library.Worker('mails', null, options);"
+        "for (let n = 0; n < 5; n++)"
+        " await (await worker.getNextJob('token')).moveToCompleted(1, 'token', false);"
+        "await worker.close();"
+    )
+    (loss,) = site.status().held
+    assert (loss.kind, loss.jobs) == ("eviction" if is_certain else "", len(restored))
+    done = site.restore("--queue", "mails", "--to", "1h ago")
+    waiting = "(await queue('mails').getWaiting()).map((job) => job.data.number)"
+    assert app(f"return {waiting}") == restored
+    assert len(done["may_have_run"]) == (0 if is_certain else len(restored))
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("app", ["bull"], indirect=True)
+def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_path):
+    app("for (let n = 0; n < 200; n++) await add('mails', { delay: n % 2 && 3600000 });")
+    target, store = at_address(f"redis://{LOOPBACK}:{server.port}"), open_store(str(tmp_path / "s"))
+    with closing(Recorder(target, store, lambda _notice: None, USUAL)) as journal:
+        options = {"journal": journal, "baseline": taking.Baseline(HOUR_MS)}
+        with closing(options["baseline"]):
+            full = taking.take(target, store, HOUR_MS, **options)
+            app("await (await queue('mails').getJob(2)).remove(); await add('mails');")
+            changed = taking.take(target, store, HOUR_MS, **options)
+            idle = taking.take(target, store, HOUR_MS, **options)
+    assert [record.queues[0].counts["delayed"] for record in (full, changed, idle)] == [100, 99, 99]
+    assert idle.commands < changed.commands < full.commands / 4
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("app", ["bull"], indirect=True)
+def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app, tmp_path):
+    app("await add('mails');")
+    server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-psubscribe")
+    site = Journaled(server.port, tmp_path / "store", f"redis://r:pw@{LOOPBACK}:{server.port}")
+    with site.running():
+        assert "until the next export, every 60 s" in site.next(Missed).what
+    record = site.newest()
+    assert (record.is_journaled, record.every_ms) == (False, 60_000)
+
+
+@pytest.mark.parametrize(("kept", "gap"), [(10_000, ""), (1, "trimmed")])
+@pytest.mark.tier(REDIS_6.tier)
+def test_a_new_stream_has_no_gap_where_the_server_does_not_count_entries(tmp_path, kept, gap):
+    queue = Queue("bull", "mails")
+    with start_server(tmp_path / "old", server=REDIS_6.server) as server:
+        server.call("HSET", queue.key("meta"), "opts.maxLenEvents", kept)
+        for job in "ab":
+            server.call(
+                "XADD", queue.key("events"), "MAXLEN", kept, "*", "event", "added", "jobId", job
+            )
+        address = at_address(f"redis://{LOOPBACK}:{server.port}").address
+        with Link(address) as link, Masters(link) as masters, Follower() as follower:
+            follower.follow(queue)
+            assert [batch.gap for batch in follower.read(masters)] == [gap]

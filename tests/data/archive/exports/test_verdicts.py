@@ -1,0 +1,68 @@
+"""What the journal makes of events, and of a job that is gone."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.archive.exports.ledger.verdicts import Absence, Gap, Silence, explain, judge
+from sturdis.model.bullmq.changes import fold
+from sturdis.model.bullmq.events import MOVES, Event
+
+pytestmark = pytest.mark.pure
+
+SEEN_RESET, BLIND_RESET = Gap("reset", 5, 0, is_blind=False), Gap("reset", 5, 0, is_blind=True)
+TRIMMED = Gap("trimmed", 3, 0, is_blind=True)
+
+
+@pytest.mark.parametrize(
+    ("job", "gaps", "expected"),
+    [
+        (Absence(1, is_due=True), [], ("silent", False)),
+        (Absence(1, is_due=True, is_removed=True), [SEEN_RESET], ("removed", False)),
+        (Absence(1, is_due=True), [SEEN_RESET], ("reset", False)),
+        (Absence(1, is_due=True), [BLIND_RESET], ("reset", True)),
+        (Absence(1, is_due=False), [BLIND_RESET], ("reset", False)),
+        (Absence(6, is_due=True), [BLIND_RESET], ("silent", False)),
+        (Absence(1, is_due=True), [TRIMMED], ("unseen", True)),
+        (Absence(1, is_due=True), [TRIMMED, SEEN_RESET], ("reset", True)),
+        (Absence(4, is_due=True), [TRIMMED, SEEN_RESET], ("reset", False)),
+    ],
+)
+def test_only_gaps_after_its_last_event_put_a_job_in_doubt(job, gaps, expected):
+    assert judge(job, gaps) == expected
+
+
+@pytest.mark.parametrize(
+    ("signs", "kind"),
+    [
+        ({}, "drain"),
+        ({"has_evictions": True}, "eviction"),
+        ({"cleaned": 4, "finished_gone": 9}, "clean"),
+        ({"cleaned": 9, "finished_gone": 9}, ""),
+        ({"cleaned": 3}, "drain"),
+        ({"hides_removals": True}, ""),
+        ({"hides_removals": True, "jobs": 10}, "drain"),
+        ({"hides_removals": True, "jobs": 10, "has_older_survivor": True}, "remove"),
+        ({"hides_removals": True, "outnumber_events": True}, "drain"),
+    ],
+)
+def test_jobs_that_left_without_an_event_are_explained(signs, kind):
+    usual = {"jobs": 4, "has_older_survivor": False, "hides_removals": False}
+    assert explain(Silence(**usual | signs)) == kind
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["added", *sorted(MOVES - {"removed"})]), st.sampled_from("abc"))
+    )
+)
+def test_folding_keeps_each_new_job_and_each_last_state(history):
+    events = [Event(f"{n}-0", kind, job.encode(), {}) for n, (kind, job) in enumerate(history, 1)]
+    changes = fold(events)
+    assert sorted(change.added for change in changes if change.added) == sorted(
+        event.id for event in events if event.kind == "added"
+    )
+    last_events = [int(change.event.removesuffix("-0")) for change in changes]
+    assert last_events == sorted(last_events)
+    last_states = {job: kind.replace("added", "waiting") for kind, job in history}
+    assert {change.id: change.state for change in changes} == last_states

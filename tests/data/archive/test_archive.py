@@ -1,0 +1,538 @@
+"""`sturdis archive`: a server is followed, and every moment of it comes back."""
+
+import os
+import random
+import signal
+import subprocess
+import sys
+from queue import SimpleQueue
+
+import pytest
+import zstandard
+
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive.notices import (
+    Followed,
+    Interrupted,
+    Notice,
+    Recovered,
+    SnapshotBegun,
+    Stored,
+)
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer.archiver import Archiver, beside
+from sturdis.data.archive.stream.writer.session import MOST_PENDING
+from sturdis.data.archive.stream.writer.succession import Successor
+from sturdis.drill import ledger
+from sturdis.drill.events import Acknowledged
+from sturdis.drill.load import log as event_log
+from sturdis.errors import ArchiveError
+from sturdis.model.address import Address, Tls
+from tests.support import loads
+from tests.support.archives import (
+    SETTINGS,
+    archiving,
+    digest,
+    restore,
+    restored,
+    wait_until_stored,
+)
+from tests.support.moves import migrate, writing
+from tests.support.running import SERVERS, STURDIS, sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.tls_servers import Authority, start_tls_server
+from tests.tiers import ROOT
+
+pytestmark = pytest.mark.tier("embedded")
+
+PING = b"*1\r\n$4\r\nPING\r\n"
+TWO_WRITES = "redis.call('set', KEYS[1], ARGV[1]); redis.call('incr', 'count')"
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store((tmp_path / "archive").as_uri())
+
+
+def unpacked(content: bytes) -> bytes:
+    return zstandard.ZstdDecompressor().decompressobj().decompress(content)
+
+
+def url(server) -> str:
+    return f"redis://{LOOPBACK}:{server.port}"
+
+
+def wait_until_linked(replica) -> None:
+    wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "it follows")
+
+
+def write(server, number: int) -> None:
+    """Write in three databases, in transactions and by scripts, and of any bytes."""
+    with Link(Address(LOOPBACK, server.port, db=number % 3)) as link:
+        link.call("EVAL", TWO_WRITES, 1, f"key:{number % 7}", bytes(range(256)) * (number % 5))
+        link.call("RPUSH", b"\r\n*1\r\n$4\r\nPING\r\n\xff", number)
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_restores_any_point_in_time_exactly(program, store, tmp_path):
+    moments = []
+    with start_server(tmp_path / "live", *SETTINGS, server=program) as server:
+        write(server, 0)
+        server.call("HSET", "session", "token", 1)
+        server.call("HPEXPIRE", "session", 10**9, "FIELDS", 1, "token")  # an error if it is older
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            for number in range(1, 40):
+                write(server, number)
+                offset = int(server.info("replication")["master_repl_offset"])
+                moments.append((offset, digest(server)))
+            wait_until_stored(server)
+        last = digest(server)
+    chosen = random.sample(moments, 4)
+    for offset, expected in chosen:
+        folder = tmp_path / str(offset)
+        with restored(store, str(offset), folder, program, pause=False) as again:
+            assert digest(again) == expected, offset
+    with restored(store, "latest", tmp_path / "latest", program) as again:
+        assert digest(again) == last
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", [loads.PYTHON, loads.NODE])
+def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, store, tmp_path):
+    log = tmp_path / "log"
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        command = (*STURDIS, "archive", "run", url(server), str(store), "--json")
+        with (
+            subprocess.Popen(command, stdout=subprocess.PIPE) as archiver,
+            loads.load(server, log, language),
+        ):
+            assert archiver.stdout is not None
+            next(line for line in archiver.stdout if b"archive-following" in line)
+            loads.wait_for_events(log, Acknowledged, 200)
+            known = {one.uuid for one in event_log.read(log) if isinstance(one, Acknowledged)}
+            wait_until_stored(server)
+            server.kill()
+            archiver.kill()
+    with restored(store, "latest", tmp_path / "back") as again:
+        account = loads.account(Address(LOOPBACK, again.port), log)
+    assert known
+    assert known.isdisjoint(loss.entry.uuid for loss in ledger.losses(account))
+
+
+def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        write(server, 1)
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            write(server, 2)
+            wait_until_stored(server)
+            before = digest(server)
+            end = archiver.stored
+            server.kill()
+            assert archiver.next(Interrupted)
+            # it comes back with less than the archive has, as after a power cut
+            with start_server(tmp_path / "empty", *SETTINGS, port=server.port) as second:
+                assert archiver.next(Followed).anew
+                assert archiver.next(Recovered)
+                write(second, 3)
+                wait_until_stored(second)
+                after = digest(second)
+    first, last = run.list_chains(str(store))
+    assert not first.problems
+    assert not last.problems
+    with pytest.raises(ArchiveError, match="cannot be restored") as ambiguous:
+        restore(store, str(end), tmp_path / "which")
+    assert f"--to {first.positions[1]}" in ambiguous.value.do
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == after
+    moment = layout.shown_time(first.end_ms)
+    with restored(store, moment, tmp_path / "before", pause=False) as again:
+        assert digest(again) == before
+    assert first.positions[1].endswith(f":{end}")
+    with restored(store, first.positions[1], tmp_path / "there", pause=False) as again:
+        assert digest(again) == before
+
+
+def test_archiver_resumes_at_its_last_offset(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            assert archiver.next(SnapshotBegun, Followed) == SnapshotBegun(
+                archiver.next(Followed).server, 0
+            )
+            write(server, 4)  # the last selected database is not the first
+            wait_until_stored(server)
+        write(server, 7)
+        with archiving(server, store) as archiver:
+            assert not archiver.next(Followed).anew
+            wait_until_stored(server)
+        (chain,) = run.list_chains(str(store))
+        assert not chain.problems
+        with restored(store, "latest", tmp_path / "latest") as again:
+            assert digest(again) == digest(server)
+
+
+def test_waiting_client_blocks_until_its_write_is_stored(store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store, every=60) as archiver:
+        archiver.next(Followed)
+        write(server, 1)
+        write(server, 2)
+        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
+            link.call("SET", "durable", "yes")
+            assert link.call("WAIT", 1, 0) == 1
+        # read while the archiver runs: it has not been asked to store the rest
+        with restored(store, "latest", tmp_path / "latest") as again:
+            assert again.call("GET", "durable") == b"yes"
+
+
+def test_restores_flushed_data(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            write(server, 1)
+            before = digest(server)
+            server.call("FLUSHALL")
+            write(server, 2)
+            wait_until_stored(server)
+        with restored(store, "before:flushall", tmp_path / "back", pause=False) as again:
+            assert digest(again) == before
+
+
+@pytest.mark.slow
+def test_unarchived_flush_is_not_ignored(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            server.call("SET", "a", "1")
+            wait_until_stored(server)
+        server.call("FLUSHALL")
+        server.call("DEBUG", "CHANGE-REPL-ID")  # as a restart does
+        with archiving(server, store, known=True) as archiver:
+            assert archiver.next(Followed).anew
+            with pytest.raises(ArchiveError) as unknown:
+                restore(store, "before:flushall", tmp_path / "none")
+            server.call("SET", "b", "1")
+            server.call("FLUSHALL")
+            wait_until_stored(server)
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        with archiving(server, store, known=True) as archiver:
+            assert archiver.next(Followed).anew
+    first, second, _third = run.list_chains(str(store))
+    nearest = layout.shown_time(first.end_ms)
+    assert f"if it was then, --to {nearest}" in unknown.value.do
+    assert restore(store, nearest, tmp_path / "first").keys == 1
+    (gap,) = restore(store, "before:flushall", tmp_path / "second").gaps
+    assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
+    shown = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
+    assert f"if the FLUSHALL was then, --to {layout.shown_time(second.end_ms)}" in shown
+
+
+def test_second_archiver_never_stops_the_first(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store, every=0.01) as first:
+            first.next(Followed)
+            with archiving(server, store, every=0.01) as second:
+                second.thread.join()  # although nothing is written meanwhile
+                assert second.error.code == "archive.other_writer"
+            # An archiver of an earlier release does not ask, and stores the next segment.
+            succession.end_last(
+                store, Successor("", (), segments.chains(store)[0].name), first.stop
+            )
+            write(server, 1)
+            assert not first.next(Followed).anew
+            wait_until_stored(server)
+            assert first.error is None
+        (chain,) = run.list_chains(str(store))
+        assert not chain.problems
+        with restored(store, "latest", tmp_path / "latest") as again:
+            assert digest(again) == digest(server)
+
+
+@pytest.mark.slow
+def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    other = start_server(tmp_path / "other", *SETTINGS)
+    with live as server, other as second:
+        second.call("SET", "a", "other")
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            server.call("SET", "a", "live")
+            wait_until_stored(server)
+            refused = sturdis("archive", "run", url(second), str(store))
+            assert "is the archive of another server" in refused.stderr
+            assert f"sturdis archive run --adopt {url(second)} {store}" in refused.stderr
+            adopting = sturdis("archive", "run", "--adopt", url(second), str(store))
+            assert "another archiver writes to" in adopting.stderr, "although the first is idle"
+            write(server, 1)
+            wait_until_stored(server)
+        (chain,) = run.list_chains(str(store))
+        status = ("archive", "status", str(store), "--target")
+        assert "not of this server" in sturdis(*status, url(second)).stdout
+        with archiving(second, store, claimed=True) as archiver:
+            assert archiver.next(Followed).anew
+        assert chain.history != run.list_chains(str(store))[-1].history
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert again.call("GET", "a") == b"other"
+
+
+@pytest.mark.slow
+def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
+    live, copy = (start_server(tmp_path / name, *SETTINGS) for name in ("live", "copy"))
+    with live as server, copy as stage, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, 1)
+        stage.call("REPLICAOF", LOOPBACK, server.port)
+        wait_until_linked(stage)
+        wait_until_stored(server)
+        stage.call("REPLICAOF", "NO", "ONE")
+        with writing(server):
+            refused = sturdis("archive", "run", url(stage), str(store))
+        assert "another archiver writes to" in refused.stderr
+        write(server, 2)
+        wait_until_stored(server)
+
+
+@pytest.mark.slow
+def test_moved_server_continues_its_archive(store, tmp_path):
+    with start_server(tmp_path / "old", *SETTINGS) as old:
+        with archiving(old, store) as archiver:
+            archiver.next(Followed)
+            old.call("SET", "a", "1")
+            wait_until_stored(old)
+        with start_server(tmp_path / "new", *SETTINGS) as new:
+            assert migrate(old, new).returncode == 0
+            new.call("CONFIG", "SET", "repl-backlog-size", "16384")
+            new.call("SET", "large", "x" * 100_000)  # more than it keeps for the archiver
+            with archiving(new, store) as archiver:
+                assert archiver.next(Followed).anew
+
+
+def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            write(server, 1)
+            wait_until_stored(server)
+        before = len(store.objects())
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000)
+        with archiving(server, store, known=True) as archiver:
+            for _attempt in range(2):
+                archiver.next(SnapshotBegun)
+                server.call("CLIENT", "KILL", "TYPE", "replica")
+            archiver.next(SnapshotBegun)
+            objects = store.objects()  # at one moment: the next attempt adds another
+            begun = sum(name.endswith(layout.BEGUN) for name, _size in objects) - 1
+            assert len(objects) == before + 1 + begun
+            server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
+            server.call("CLIENT", "KILL", "TYPE", "replica")
+            assert archiver.next(Followed).anew
+
+
+@pytest.mark.slow
+def test_every_flipped_bit_is_found(store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        for number in range(3):
+            write(server, number)
+            wait_until_stored(server)
+    (chain,) = layout.chains(store.objects())  # without segments that were merged
+    (first,) = chain.snapshots
+    names = [chain.snapshot(first), chain.record(first), *map(chain.segment, chain.segments)]
+    assert not any(found.damage for found in run.verify(str(store), lambda *_: None))
+    for name in names:
+        path = tmp_path / "archive" / name
+        content = path.read_bytes()
+        for at in random.sample(range(8 * len(content)), 20):
+            flipped = bytearray(content)
+            flipped[at // 8] ^= 1 << at % 8
+            path.write_bytes(flipped)
+            (found,) = run.verify(str(store), lambda *_: None)
+            # a few bits of a frame say nothing, and what is read stays the same
+            assert found.damage or unpacked(bytes(flipped)) == unpacked(content), (name, at)
+        path.write_bytes(content)
+
+
+def test_interrupted_first_snapshot_is_retried(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS, "--rdb-key-save-delay", "10000000") as server:
+        write(server, 1)
+        with archiving(server, store) as archiver:
+            archiver.next(SnapshotBegun)
+            server.call(
+                "CLIENT", "KILL", "TYPE", "replica"
+            )  # as when too much is written meanwhile
+            archiver.next(SnapshotBegun)
+            server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
+            server.call("CLIENT", "KILL", "TYPE", "replica")
+            assert "client-output-buffer-limit" in archiver.next(Interrupted).why
+            assert archiver.next(Followed).anew
+
+
+def test_an_idle_server_costs_nothing_and_stops_at_once(store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+
+        def written() -> int:
+            return int(server.info("replication")["master_repl_offset"])
+
+        start = written()
+        wait_until(lambda: written() > start + len(PING), "two pings")
+        wait_until_stored(server)
+        assert not any(name.endswith(layout.SEGMENT) for name, _size in store.objects())
+        server.process.send_signal(signal.SIGTERM)
+        assert server.process.wait() == 0
+        log = (tmp_path / "live/server.log").read_text()
+        assert "replicas to catch up" not in log.partition("SIGTERM")[2].partition("lag")[2]
+
+
+def test_small_segments_are_merged_and_then_removed(store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store, kept_seconds=0) as archiver:
+        archiver.next(Followed)
+        for number in range(10):
+            write(server, number)
+            wait_until_stored(server)
+        expected = digest(server)
+    names = [name for name, _size in store.objects() if name.endswith(layout.SEGMENT)]
+    counts = [part.stored.count for name in names if (part := layout.parse(name))]
+    assert counts[:2] == [4, 4]
+    assert counts.count(1) < 4, "the small ones are gone"
+    (verified,) = run.verify(str(store), lambda *_: None)
+    assert not verified.damage
+    assert not verified.chain.problems
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+STORED = (
+    pytest.param((sys.executable, "examples/archive/stored.py"), id="python"),
+    pytest.param(
+        ("node", "examples/archive/stored.mjs"), id="node", marks=pytest.mark.tier("node")
+    ),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("example", STORED)
+def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
+    def run_example() -> subprocess.CompletedProcess[str]:
+        environ = {**os.environ, "REDIS_URL": url(server)}
+        return subprocess.run(
+            example, cwd=ROOT, env=environ, capture_output=True, text=True, check=False
+        )
+
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store, every=60) as archiver:
+            archiver.next(Followed)
+            told = run_example()
+            assert told.stdout == "job 1 is in the archive\n", told
+            with restored(store, "latest", tmp_path / "latest") as again:
+                assert again.call("HGET", "bull:payments:1", "name") == b"pay"
+        replica = ("--replicaof", f"{LOOPBACK} {server.port}")
+        with start_server(tmp_path / "replica", *SETTINGS, *replica) as second:
+            wait_until(
+                lambda: second.info("replication")["master_link_status"] == "up", "it follows"
+            )
+            assert server.call("WAIT", 1, 0) == 1, "an ordinary replica answers"
+            told = run_example()
+    assert told.returncode != 0
+    assert "not in the archive within 10 s" in told.stderr
+
+
+def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        follows = ("--replicaof", f"{LOOPBACK} {server.port}")
+        with start_server(tmp_path / "replica", *SETTINGS, *follows) as replica:
+            write(server, 4)
+            wait_until_linked(replica)
+            with archiving(replica, store) as archiver:
+                archiver.next(Followed)
+                assert server.info("replication")["connected_slaves"] == "1", "it does not see it"
+                write(server, 5)
+                server.kill()
+                replica.call("REPLICAOF", "NO", "ONE")
+                assert not archiver.next(Followed).anew
+                write(replica, 7)
+                wait_until_stored(replica)
+                expected = digest(replica)
+    (chain,) = run.list_chains(str(store))
+    assert not chain.problems
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.tier("redis-server")
+def test_a_server_is_followed_over_tls(store, tmp_path):
+    authority = Authority(tmp_path / "authority")
+    files = authority.certificate("server", LOOPBACK)
+    told: SimpleQueue[Notice] = SimpleQueue()
+    with start_tls_server(tmp_path / "live", authority, files, *SETTINGS) as server:
+        address = Address(LOOPBACK, server.port, tls=Tls(ca=authority.ca))
+        with beside(Archiver(address, store, told.put)):
+            while not isinstance(told.get(), Followed):
+                pass
+            with Link(Address(LOOPBACK, server.plain_port), reply_seconds=None) as link:
+                link.call("SET", "a", b"v" * 3_000_000)
+                assert link.call("WAIT", 1, 0) == 1
+    assert restore(store, "latest", tmp_path / "back").keys == 1
+
+
+def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            write(server, 1)
+            wait_until_stored(server)
+        (chain,) = segments.chains(store)
+        later = layout.chain_name("f" * 8, chain.begun_ms + 3_600_000)
+        (tmp_path / "archive" / chain.name).rename(tmp_path / "archive" / later)
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        with archiving(server, store) as archiver:
+            assert archiver.next(Followed).anew
+            write(server, 2)
+            wait_until_stored(server)
+            expected = digest(server)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+@pytest.mark.slow
+def test_stores_a_command_larger_than_the_buffer(store, tmp_path):
+    """Even behind a PING of the server, which nothing is stored for."""
+    live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        start = int(server.info("replication")["master_repl_offset"])
+        wait_until(
+            lambda: int(server.info("replication")["master_repl_offset"]) > start, "a PING comes"
+        )
+        server.call("SET", "large", "x" * (MOST_PENDING + 1))
+        server.call("SET", "behind", 1)
+        wait_until_stored(server)
+        assert archiver.next(Stored).position.offset > MOST_PENDING
+
+
+def test_deleted_archive_is_reported_and_not_recreated(tmp_path):
+    folder = tmp_path / "mounted"
+    store = open_store(folder.as_uri())
+    with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, 1)
+        wait_until_stored(server)
+        folder.rename(tmp_path / "unmounted")
+        write(server, 2)
+        assert "is gone" in archiver.next(Interrupted).why
+        assert not folder.exists()
+        where = (tmp_path / "unmounted").as_uri()
+        status = sturdis("archive", "status", where, "--target", url(server))
+        assert status.returncode == 1
+        assert "is not stored after" in status.stdout
+        (tmp_path / "unmounted").rename(folder)
+        archiver.next(Recovered)
+        wait_until_stored(server)

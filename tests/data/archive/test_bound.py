@@ -1,0 +1,81 @@
+"""`archive run --max-loss`: a server refuses what its archive could not store in time."""
+
+import json
+import shlex
+
+import pytest
+
+from sturdis.data.archive import run
+from sturdis.data.archive.notices import Followed, Interrupted, Recovered
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model.replies import ErrorReply
+from tests.support.archives import BOUNDED, MAX_LOSS, SETTINGS, archiving, wait_until_stored
+from tests.support.running import STURDIS, error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+def accepts(server, key):
+    """Return whether the server accepts a write; it may only refuse it for want of its archive."""
+    reply = server.call("SET", key, "1")
+    assert reply == b"OK" or (isinstance(reply, ErrorReply) and reply.text.startswith("NOREPLICAS"))
+    return reply == b"OK"
+
+
+def test_writes_are_refused_until_the_store_recovers(tmp_path):
+    place = tmp_path / "archive"
+    store = open_store(place.as_uri())
+    with start_server(tmp_path / "live", *BOUNDED) as server:
+        assert not accepts(server, "before")
+        with archiving(server, store, max_loss=MAX_LOSS) as archiver:
+            archiver.next(Followed)
+            wait_until(lambda: accepts(server, "first"), "writes are accepted")
+            wait_until_stored(server)
+            place.rename(tmp_path / "away")
+            place.write_text("no folder")
+            assert accepts(server, "late")
+            wait_until(lambda: not accepts(server, "later"), "writes are refused")
+            archiver.next(Interrupted)
+            wait_until(
+                lambda: server.info("replication")["connected_slaves"] == "0",
+                "the server has given up the silent archiver",
+            )
+            assert not accepts(server, "later")
+            address = f"redis://{LOOPBACK}:{server.port}"
+            spec = tmp_path / "sturdis.yaml"
+            spec.write_text("archive: {maxLoss: 5s}\n")
+            checks = json.loads(sturdis("verify", "--json", "--spec", str(spec), address).stdout)
+            (check,) = (one for one in checks["checks"] if one["id"] == "replicas")
+            assert check["verdict"] == "fail"
+            assert "the archive is too far behind" in check["seen"]
+            place.unlink()
+            (tmp_path / "away").rename(place)
+            archiver.next(Recovered)
+            wait_until(lambda: accepts(server, "last"), "writes are accepted again")
+            wait_until_stored(server)
+    (found,) = run.list_chains(str(store))
+    assert not found.problems
+    stored = {word for one in run.log(str(store), bool) for word in one.command.words}
+    for key in (b"first", b"late", b"last"):
+        assert key in stored
+
+
+def test_reports_server_that_would_not_refuse_writes(tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        address, store = f"redis://{LOOPBACK}:{server.port}", (tmp_path / "archive").as_uri()
+        answer = sturdis("archive", "run", "--max-loss", "5", address, store)
+    assert error_code(answer) == "usage"
+    assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in answer.stderr
+
+
+@pytest.mark.slow
+def test_up_accepts_writes_once_archived(tmp_path):
+    spec, store = tmp_path / "sturdis.yaml", (tmp_path / "archive").as_uri()
+    spec.write_text("archive: {maxLoss: 5s}\n")
+    write = f"until {shlex.join(STURDIS)} cli set greeting hello; do sleep 0.1; done"
+    places = ("--spec", str(spec), "--archive", store, "--data", str(tmp_path / "live"))
+    free = ("--port", "0", "--metrics-port", "0")
+    done = sturdis("up", *places, *free, "--", "sh", "-c", write)
+    assert done.stdout.splitlines()[-1] == "OK", done.stdout + done.stderr
+    assert any(run.log(store, lambda command: b"greeting" in command.words))

@@ -1,0 +1,100 @@
+"""The pure decisions of the backup, on generated input."""
+
+import random
+
+import pytest
+
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.exports.journal.segments import Block, Header, Segment
+from sturdis.data.archive.exports.ledger.lookahead import folded
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.restore.queues import offer, selection
+from sturdis.data.restore.queues.selection import Candidate
+from sturdis.errors import TargetError
+from sturdis.model.bullmq.changes import fold
+from sturdis.model.bullmq.events import Event
+
+pytestmark = pytest.mark.pure
+
+SEEDS = range(200)
+
+KINDS = ("flush", "obliterate", "drain", "clean", "remove", "")
+
+
+def accidents(chance):
+    candidates = []
+    for time_ms in range(1, chance.randint(2, 8)):
+        kind, is_loss = chance.choice(KINDS), chance.random() < 0.5
+        is_loss &= kind not in ("clean", "remove")
+        is_accepted = is_loss and chance.random() < 0.3
+        candidates.append(Candidate(
+            10 * time_ms, chance.randint(0, 3), is_deletion=is_loss,
+            is_major=bool(is_loss and kind),
+            is_open=is_loss and not is_accepted, is_quiet=not is_loss and kind != "remove",
+            is_accepted=is_accepted, kind=kind, base_ms=10 * time_ms, noticed_ms=10 * time_ms + 5,
+        ))  # fmt: skip
+    return candidates
+
+
+def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losses():
+    for seed in SEEDS:
+        known = accidents(random.Random(seed))  # noqa: S311
+        for listed in (loss for loss in known if loss.is_deletion or loss.is_quiet):
+            later = selection.all_after(known, listed.time_ms, is_export=False, names_queues=False)
+            selected = selection.only_first(later, known)
+            assert (selected.chosen, selected.named) == ([listed], listed)
+            assert {loss for loss in known if loss.is_open} <= {listed, *selected.left}
+
+
+def test_ordinary_use_never_displaces_a_loss_as_the_default():
+    for seed in SEEDS:
+        known = accidents(random.Random(seed))  # noqa: S311
+        alarms = [loss for loss in known if loss.is_major and loss.is_open]
+        chosen = selection.single(known, "", names_queues=False).chosen[0]
+        assert not alarms or chosen is alarms[-1]
+
+
+def test_the_default_of_the_list_is_the_last_certain_loss_and_never_a_quiet_one():
+    obstacle = TargetError("target.in_use", "it is in use", why="it has keys", do="empty it")
+    for seed in SEEDS:
+        sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
+        losses = [
+            Loss(
+                time_ms=number, point=str(number), kind="", queues=(), jobs=1, description="",
+                is_certain=sort == "certain", is_quiet=sort == "quiet", is_of_all_queues=True,
+                advice="",
+            )
+            for number, sort in enumerate(sorts)
+        ]  # fmt: skip
+        alarms = [loss for loss in losses if not loss.is_quiet]
+        status = Status(
+            summary=(), proof=None, faults=(), notes=(), advice=Advice("store"), values={},
+            losses=alarms, quiet=[loss for loss in losses if loss.is_quiet],
+        )  # fmt: skip
+        planned = offer.plan(status, obstacle, is_agreed=False)
+        assert {*planned.earlier, *planned.losses} == {*losses}
+        likeliest = ([loss for loss in alarms if loss.is_certain] or alarms)[-1:]
+        assert [*planned.losses[: planned.default][-1:]] == likeliest
+        assert planned.refusal.code == obstacle.code
+
+
+def test_looking_ahead_leaves_each_job_in_its_last_state():
+    for seed in SEEDS:
+        chance, events, pending = random.Random(seed), [], {}  # noqa: S311
+        for number in range(1, 120):
+            job = chance.choice([*pending, number])
+            steps = pending.setdefault(
+                job, ["added", "active", chance.choice(["completed", "failed"])]
+            )
+            events.append(Event(f"{number}-0", steps.pop(0), b"%d" % job, {}))
+            if not steps:
+                del pending[job]
+        size = chance.randint(1, 30)
+        reads = (fold(events[start : start + size]) for start in range(0, len(events), size))
+        segments = [
+            Segment("", 0, Header(), [Block("bull", "q", 0, 0, changes=read)]) for read in reads
+        ]
+        changes = [change for segment in folded(segments) for change in segment.blocks[0].changes]
+        last = {change.id: change.state for change in changes}
+        assert last == {change.id: change.state for change in fold(events)}
+        assert sorted(change.id for change in changes if change.added) == sorted(last)

@@ -1,0 +1,161 @@
+"""What doctor says about either kind of backup, about that of a deployment, and without one."""
+
+import json
+import os
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.kubernetes.api import connect
+from sturdis.access.local import binaries
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import deployed
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.health.doctor.archive import NO_BACKUP, with_deployed_archive, with_status
+from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.render import archive
+from sturdis.model.spec import Archive, Spec
+from sturdis.model.target import ClusterRequest
+from tests.support.api_server import holding
+from tests.support.backup_sites import HOUR_MS, Exports, Stream
+from tests.support.clusters import clustered, owner
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK
+from tests.support.watching import waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+only_stream = pytest.mark.parametrize("site", [Stream], indirect=True)
+
+
+@pytest.fixture(params=[Stream, Exports])
+def site(request, tmp_path):
+    with ExitStack() as stack:
+        yield request.param(tmp_path, stack)
+
+
+def flush(site):
+    with site.backed_up():
+        site.plant("orders", 30)
+    site.server.call("FLUSHALL")
+
+
+def doctor(site, *options):
+    return json.loads(sturdis("doctor", site.url, "--json", *options).stdout)
+
+
+@pytest.mark.slow
+def test_both_kinds_report_the_same_loss(site):
+    flush(site)
+    with site.backed_up():
+        backup = open_backup(site.address)
+        status = backup.status(at_address(site.url))
+        (loss,) = status.losses
+        assert ([queue.name for queue in loss.queues], loss.jobs) == (["orders"], 30)
+        assert (len(status.problems), status.faults) == (1, ())
+        backup.accept(point=loss.point)
+        assert not backup.status(at_address(site.url)).problems
+
+
+@pytest.mark.slow
+def test_doctor_names_the_one_restore_first(site):
+    flush(site)
+    with site.backed_up():
+        findings = doctor(site, "--archive", site.address)["findings"]
+    (advice,) = (finding["do"] for finding in findings if finding["id"] == "archive")
+    assert advice.splitlines()[0] == f"sturdis restore {site.store} --into {site.url}"
+
+
+@only_stream
+def test_doctor_says_that_there_is_no_backup(site):
+    (note,) = (note for note in doctor(site)["notes"] if "no backup" in note)
+    assert note.startswith("no backup was seen.")
+    assert "if you have one, name its store with --archive STORE" in note
+    assert "To start a backup: sturdis archive run" in note
+    with site.backed_up():
+        assert not any("no backup" in note for note in doctor(site)["notes"])
+
+
+@only_stream
+def test_status_from_a_pod_gets_commands_for_the_deployment(site):
+    """A local `archive status` stands in for the one in the archiver's pod."""
+    advice = Advice.with_commands(site.address, Commands(context="prod"), "")
+    flush(site)
+    with site.backed_up():
+        printed = sturdis("archive", "status", "--json", site.url, site.address).stdout
+    status = deployed.parse_status(printed.encode(), advice)
+    (finding,) = with_status(Diagnoses("prod", (), ()), status).found
+    assert "30 jobs of orders" in finding.seen
+    for command in finding.do.splitlines():
+        assert "--context prod" in command
+    assert "--all-queues" in finding.do.splitlines()[0]
+
+    refused = sturdis("archive", "status", "--json", str(site.folder / "absent")).stdout
+    for content in (refused.encode(), b""):
+        assert isinstance(deployed.parse_status(content, advice), Unseen)
+
+
+def test_deployed_backup_is_unseen_without_exec(tmp_path):
+    """The API server is a stand-in, which runs no programs."""
+    spec, well = Spec(archive=Archive(store="s3://jobs/redis")), Diagnoses("there", (), ())
+    arguments = ["archive", "run", "redis://redis:6379", spec.archive.store]
+    pod = {
+        "kind": "Pod",
+        "metadata": {"name": "archiver", "namespace": spec.namespace},
+        "spec": {"containers": [{"name": archive.COMPONENT, "args": arguments}]},
+        "status": {"containerStatuses": [{"name": archive.COMPONENT, "ready": True}]},
+    }
+    with holding([pod], tmp_path) as kubeconfig:
+        os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
+        with connect(ClusterRequest("there"), spec) as (cluster, _spec):
+            (unseen,) = with_deployed_archive(well, cluster, spec, pod).unseen
+            (note,) = with_deployed_archive(well, cluster, Spec(), None).notes
+    assert unseen.ids == ("archive",)
+    assert note.startswith(NO_BACKUP)
+
+
+@pytest.mark.parametrize(
+    ("annotations", "step"),
+    [
+        ({}, "sturdis apply --context there --spec redis.yaml --env stage"),
+        (
+            {"argocd.argoproj.io/tracking-id": "redis:apps/StatefulSet:redis/redis"},
+            "run sturdis render --spec redis.yaml, commit and push",
+        ),
+        (
+            {"meta.helm.sh/release-name": "redis"},
+            "run sturdis render --spec redis.yaml --helm, and upgrade the Helm release",
+        ),
+    ],
+)
+def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_path):
+    healthy, stateful_set = Diagnoses("there", (), ()), {"metadata": {"annotations": annotations}}
+    commands = Commands(spec_file="redis.yaml", environment="stage")
+    with holding([], tmp_path) as kubeconfig:
+        os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
+        with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
+            (note,) = with_deployed_archive(healthy, cluster, spec, None, stateful_set).notes
+    assert note.endswith(f"set archive.store in the spec, then {step}")
+
+
+@pytest.mark.slow
+def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
+    store = open_store(str(tmp_path / "store"))
+    with clustered(tmp_path, binaries.find_embedded()) as nodes:
+        home = owner(nodes, "{mails}")
+        url = f"redis://{LOOPBACK}:{home.port}"
+        with Link(Address(LOOPBACK, home.port)) as link:
+            link.call_all(waiting("{mails}", 20))
+            taking.take(at_address(url), store, HOUR_MS)
+            link.call("FLUSHALL")
+        report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
+        (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")
+        listed = sturdis(*advice.splitlines()[0].split()[1:])
+    assert "20 jobs of bull:{mails}" in listed.stdout

@@ -1,0 +1,230 @@
+"""The wrapper that encrypts a store, and the keys that it is given."""
+
+import json
+import os
+import threading
+import tracemalloc
+
+import pytest
+
+from sturdis.data.archive import keys, layout, segments
+from sturdis.data.archive.stores import age, encryption
+from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.key_periods import MAGIC
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import ExistsError
+from sturdis.errors import ArchiveError, UsageError
+from tests.support.keys import Key
+
+pytestmark = pytest.mark.pure
+
+MIB = age.AT_ONCE
+EARLY, CHANGE_MS, LATE = f"{layout.compact(1000)}/a", 2000, f"{layout.compact(3000)}/a"
+
+
+@pytest.fixture
+def key(tmp_path):
+    return Key(tmp_path / "key")
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "store"
+
+
+def opened(folder, *given, recipients=()):
+    with keys.using_keys(*given, recipients=recipients):
+        return open_store(str(folder))
+
+
+@pytest.fixture
+def store(folder, key):
+    found = opened(folder, key)
+    segments.begin_archive(found)
+    return found
+
+
+def read(store, name):
+    return b"".join(store.read(name))
+
+
+def code_of(call):
+    with pytest.raises(ArchiveError) as caught:
+        call()
+    return caught.value.code
+
+
+@pytest.mark.parametrize("size", [0, 1, 64 << 10, MIB - 1, MIB, MIB + 1, 2 * MIB + (64 << 10)])
+def test_stream_of_any_size_round_trips(store, folder, size):
+    content = os.urandom(size)
+    store.upload(EARLY, (content[at : at + 70_001] for at in range(0, size, 70_001)))
+    assert (folder / EARLY).read_bytes().startswith(MAGIC)
+    assert read(store, EARLY) == content
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_with_object_size(store):
+    part = bytes(MIB)
+    tracemalloc.start()
+    try:
+        store.upload(EARLY, (part for _ in range(32)))
+        size = sum(map(len, store.read(EARLY)))
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (size, peak < 12 * MIB) == (32 * MIB, True)
+
+
+def test_failed_source_stores_nothing_and_closed_reader_stops_its_thread(store):
+    def failing():
+        yield bytes(3 * MIB)
+        raise ConnectionResetError
+
+    with pytest.raises(ArchiveError) as caught:
+        store.upload(EARLY, failing())
+    assert isinstance(caught.value.__cause__, ConnectionResetError)
+    assert not stores.exists(store, EARLY)
+    store.upload(EARLY, (bytes(4 * MIB),))
+    reader = store.read(EARLY)
+    next(reader)
+    reader.close()
+    assert "age" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
+    store.create(EARLY, b"one")
+    store.create(EARLY, b"one")
+    with pytest.raises(ExistsError):
+        store.create(EARLY, b"two")
+    assert stores.is_guarded(store)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [100, MIB + 100])
+def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
+    content = b"".join(segments.SnapshotUpload((os.urandom(size),)))
+    store.create(EARLY, content)
+    whole = (folder / EARLY).read_bytes()
+    places = (
+        range(0, len(whole), 3) if size < MIB else (0, 30, 80, 150, len(whole) // 2, len(whole) - 1)
+    )
+    for at in places:
+        flipped = whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]
+        for damaged in (flipped, whole[:at], whole + whole[: at + 1]):
+            (folder / EARLY).write_bytes(damaged)
+            assert code_of(lambda: [*segments.decompress(EARLY, store.read(EARLY))]) == (
+                "archive.damaged"
+            )
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_marker):
+    store.create(EARLY, b"secret")
+    if not has_marker:
+        store.remove(layout.MARKER)
+    for other in (opened(folder), opened(folder, Key(tmp_path / "other"))):
+        read_it = lambda: [*segments.decompress(EARLY, other.read(EARLY))]  # noqa: B023, E731
+        assert code_of(read_it) == "archive.key"
+        if has_marker:
+            assert code_of(lambda: segments.begin_archive(other)) == "archive.key"  # noqa: B023
+
+
+def test_archiver_keeps_its_keys_when_the_marker_changes(store, folder, key):
+    assert not encryption.needs_new_chain(store, ())
+    (folder / layout.MARKER).write_bytes(segments.packed_marker())
+    segments.require_readable(store)
+    store.create(EARLY, b"secret")
+    assert (folder / EARLY).read_bytes().startswith(MAGIC)
+    store.remove(layout.MARKER)
+    store.create(layout.MARKER, segments.packed_marker("ours"))
+    periods = [{"since_ms": 0, "recipients": [key.public]}]
+    marker = json.loads((folder / layout.MARKER).read_bytes())
+    assert marker == {"format": 2, "server": "ours", "encryption": periods}
+
+
+def test_marker_cannot_remove_encryption_or_a_recipient(store, folder, key, tmp_path):
+    store.create(EARLY, b"secret")
+    safe = Key(tmp_path / "safe")
+    opened(folder, key, recipients=[safe.public]).upload(LATE, (b"late",))
+    assert read(opened(folder, safe), LATE) == b"late"
+    (folder / layout.MARKER).write_bytes(segments.packed_marker())
+    other = opened(folder, key)
+    other.upload(LATE, (read(other, EARLY),))
+    assert (folder / LATE).read_bytes().startswith(MAGIC)
+
+
+def test_key_of_another_command_does_not_encrypt_a_plain_store(folder, key):
+    segments.begin_archive(opened(folder))
+    opened(folder, key).create(EARLY, b"plain")
+    assert (folder / EARLY).read_bytes() == b"plain"
+    assert json.loads((folder / layout.MARKER).read_bytes()) == {"format": 1}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_path, order):
+    new, safe = Key(tmp_path / "new"), Key(tmp_path / "safe")
+    store.create(EARLY, b"early")
+    store.upload(layout.REVIEW, (b"summary",))
+    both = opened(folder, *[key, new][::order], recipients=[safe.public])
+    both.adopt_keys(layout.MARKER, CHANGE_MS)
+    both.create(LATE, b"late")
+    assert (read(both, EARLY), read(both, LATE)) == (b"early", b"late")
+    assert not opened(folder, key, new, recipients=[safe.public]).has_other_keys()
+    for one in (opened(folder, new), opened(folder, safe)):
+        assert (read(one, LATE), read(one, layout.REVIEW)) == (b"late", b"summary")
+        assert code_of(lambda: read(one, EARLY)) == "archive.key"  # noqa: B023
+    old = opened(folder, key)
+    assert read(old, EARLY) == b"early"
+    assert code_of(lambda: read(old, LATE)) == "archive.key"
+    assert code_of(lambda: old.upload(layout.REVIEW, (b"",))) == "archive.key"
+
+
+def test_object_names_do_not_reveal_queue_names(store, folder, key):
+    name = f"{layout.compact(1000)}/accepted-0123456789abcdef"
+    store.create(name, b"")
+    store.create(name, b"")
+    (stored,) = folder.glob("*/accepted-*")
+    assert b"0123456789abcdef" not in stored.name.encode() + stored.read_bytes()
+    new = Key(folder.with_name("new"))
+    opened(folder, key, new).adopt_keys(layout.MARKER, CHANGE_MS)
+    later = opened(folder, new)
+    assert (name, 0) in later.objects()
+    assert stores.exists(later, name)
+    later.remove(name)
+    assert not stored.exists()
+
+
+def test_keys_come_from_files_and_from_a_variable(key, tmp_path):
+    other = Key(tmp_path / "other")
+    key.path.write_bytes(b"\xef\xbb\xbf" + key.path.read_bytes().replace(b"\n", b"\r\n"))
+    found = keys.load({"STURDIS_KEY_FILE": str(key.path), "STURDIS_KEY": other.secret})
+    assert found.secrets.keys() == {key.public, other.public}
+    assert "AGE-SECRET" not in repr(found)
+    with keys.using_keys(key):
+        assert os.environ["STURDIS_KEY_FILE"] == str(key.path)
+    assert keys.load(os.environ) is None
+
+
+def test_rejects_unusable_key_without_printing_it(key, tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "empty").write_text("# nothing\n")
+    file, own = "STURDIS_KEY_FILE", {"STURDIS_KEY": key.secret}
+    for environ, why in (
+        ({file: ""}, "it is empty"),
+        ({"STURDIS_KEY": ""}, "it is empty"),
+        ({file: str(tmp_path / "none")}, "No such file"),
+        ({file: str(tmp_path / "pipe")}, "not a regular file"),
+        ({file: str(tmp_path / "empty")}, "holds no key"),
+        ({file: key.secret}, "it is a secret key"),
+        ({"STURDIS_KEY": key.public}, "line 1 is a public key"),
+        ({"STURDIS_KEY": f"\n{key.secret[:-1]}"}, "line 2 is something else"),
+        ({"STURDIS_KEY": "age-encryption.org/v1\n"}, "encrypted itself"),
+        ({"STURDIS_RECIPIENTS": key.public}, "reads its own archive"),
+        (own | {"STURDIS_RECIPIENTS": key.secret}, "it is a secret key"),
+        (own | {"STURDIS_RECIPIENTS": key.public[:-1]}, "not a public key"),
+    ):
+        with pytest.raises(UsageError) as caught:
+            keys.load(environ)
+        error = caught.value
+        assert (error.code, why in error.why) == ("usage.key", True), error.why
+        assert key.secret[16:40] not in error.what + error.why + error.do

@@ -1,0 +1,252 @@
+"""`archive status` and `prove` pass only while the archive is restorable and current."""
+
+import json
+import shutil
+import threading
+
+import pytest
+
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive.notices import Followed, Interrupted, Recovered, Shrunk, Stored
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.wire import NOISE_BYTES
+from sturdis.data.restore.prove import prove
+from sturdis.errors import ArchiveError, SturdisError, UsageError
+from sturdis.model.address import Address
+from sturdis.model.target import TargetRequest
+from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.bad_links import BadLink
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+FILL = "for i = 1, ARGV[1] do redis.call('set', 'key:' .. i, i) end"
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store(str(tmp_path / "archive"))
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as started:
+        yield started
+
+
+def target(server):
+    return TargetRequest(f"redis://{LOOPBACK}:{server.port}")
+
+
+def problems(store, server):
+    return "\n".join(run.status(str(store), target(server)).problems)
+
+
+def write(server, *words):
+    server.call(*words)
+    wait_until_stored(server)
+
+
+def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, "SET", "key", "old")
+        copy = shutil.copytree(tmp_path / "archive", tmp_path / "copy")
+        write(server, "PUBLISH", "channel", "changes no data")
+        assert problems(copy, server) == ""
+        write(server, "SET", "key", "new")
+        write(server, "PUBLISH", "channel", "changes no data")
+        assert "it is an old copy" in problems(copy, server)
+        assert "it is an old copy" in prove(target(server), str(copy), None).differences[0]
+        assert problems(store, server) == ""
+    assert server.info("stats")["sync_full"] == "1", "no check made the server fork"
+
+
+def test_messages_alone_do_not_pile_up_in_the_archiver(server, store):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("PUBLISH", "channel", "x" * NOISE_BYTES)
+        assert archiver.next(Stored).position.offset > NOISE_BYTES
+
+
+def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
+    server, store, tmp_path
+):
+    follows = ("--replicaof", f"{LOOPBACK} {server.port}")
+    with (
+        start_server(tmp_path / "replica", *SETTINGS, *follows) as replica,
+        Link(Address(LOOPBACK, server.port, db=3), reply_seconds=None) as link,
+    ):
+        wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "it follows")
+        link.call("SET", "before", 1)
+        assert link.call("WAIT", 1, 0) == 1
+        with archiving(replica, store, quiet=0.5) as archiver:
+            archiver.next(Followed)
+            link.call("SET", "after", 1)  # without another SELECT
+            archiver.next(Stored)
+            assert problems(store, replica) == problems(store, server) == ""
+            expected = digest(server)
+            server.kill()
+            assert "its link to the master" in archiver.next(Interrupted).why
+            assert "its link to the master" in problems(store, replica)
+            with pytest.raises(ArchiveError) as caught:
+                prove(target(replica), str(store), None)
+            assert "its link to the master" in caught.value.why
+    with restored(store, "latest", tmp_path / "back") as again:
+        assert digest(again) == expected
+
+
+def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
+    with BadLink(server.port) as link, archiving(link.port, store, quiet=0.2) as archiver:
+        archiver.next(Followed)
+        wait_until(lambda: link.connections > 3, "the idle link was checked twice")
+        assert server.info("stats")["sync_partial_ok"] == "0"
+        link.fault, link.after = "silent", 20_000
+        server.call("SET", "key", "x" * 30_000)
+        assert "the replication link was silent" in archiver.next(Interrupted).why
+        assert not archiver.next(Followed).anew
+        archiver.next(Recovered)
+        wait_until_stored(server)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["", layout.SNAPSHOT, layout.RECORD])
+def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, store, tmp_path):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, "SET", "first", 1)
+        for name, _size in store.objects():
+            if name.endswith(lost):
+                store.remove(name)
+        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
+            link.call("SET", "durable", 1)
+            assert link.call("WAIT", 1, 0) == 1
+        with restored(store, "latest", tmp_path / "back") as again:
+            assert again.call("MGET", "first", "durable") == (b"1", b"1")
+
+
+def test_detects_lost_last_segment_while_idle(server, store):
+    with archiving(server, store, watch=0.1) as archiver:
+        archiver.next(Followed)
+        write(server, "SET", "key", 1)
+        store.remove(max(name for name, _size in store.objects() if layout.SEGMENT in name))
+        assert "segment 1 of" in archiver.next(Interrupted).what
+        assert archiver.next(Followed).anew
+
+
+def come_back(server, store, keys):
+    """Archive 500 keys from an empty start, and then a restart with `keys` of them."""
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, "EVAL", FILL, 0, 500)
+        wait_until(lambda: write(server, "INCR", "key:1") or last_count(store) == 500, "a count")
+    server.call("FLUSHALL")
+    server.call("EVAL", FILL, 0, keys)
+    server.call("DEBUG", "CHANGE-REPL-ID")
+
+
+def last_count(store):
+    return segments.end_of(store, segments.chains(store)[-1])[0].keys
+
+
+@pytest.mark.slow
+def test_nearly_empty_restart_fails_until_accepted(server, store):
+    come_back(server, store, 3)
+    for _restart in range(2):
+        server.call("DEBUG", "CHANGE-REPL-ID")
+        with archiving(server, store, known=True) as archiver:
+            assert "came back with 3 keys, and the archive holds 500" in archiver.next(Shrunk).what
+    with archiving(server, store, known=True) as archiver:
+        archiver.next(Followed)
+        first = run.list_chains(str(store))[0]
+        assert f"--to {first.positions[1]}" in problems(store, server)
+        assert "came back with 3" in prove(target(server), str(store), None).differences[0]
+        assert run.prune(str(store), 1e-9, print).held_by
+        assert run.list_chains(str(store))[0] == first
+        accepted = json.loads(sturdis("archive", "accept", str(store), "--json").stdout)
+        assert accepted["accepted"]["keys_before"] == 500
+        assert problems(store, server) == ""
+    run.prune(str(store), 1e-9, print)
+    assert len(run.list_chains(str(store))) == 1
+    assert not any(name.endswith(layout.ACCEPTED) for name, _size in store.objects())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_expired", [True, False])
+def test_keys_that_expire_in_a_gap_are_not_lost(server, store, has_expired):
+    cache = "for i = 1, 200 do redis.call('set', ARGV[1] .. i, i, 'px', ARGV[2]) end"
+    ttl_ms = 50 if has_expired else 3_600_000
+    server.call("DEBUG", "SET-ACTIVE-EXPIRE", 0)  # so that they stay until the gap
+    server.call("EVAL", cache, 0, "in the snapshot:", ttl_ms)
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, "EVAL", cache, 0, "in the stream:", ttl_ms)
+        written_ms = clock.now_ms()
+        wait_until(lambda: write(server, "INCR", "lasting") or last_count(store) == 401, "a count")
+    wait_until(lambda: clock.now_ms() > written_ms + 50, "the short expiries have passed")
+    server.call("FLUSHALL")
+    server.call("SET", "lasting", 1)
+    server.call("DEBUG", "CHANGE-REPL-ID")
+    with archiving(server, store, known=True) as archiver:
+        archiver.next(Followed)
+        assert ("came back with 1 keys" in problems(store, server)) is not has_expired
+
+
+def test_restoring_the_keys_clears_the_problem(server, store):
+    come_back(server, store, 0)
+    with archiving(server, store, known=True, watch=0.05) as archiver:
+        archiver.next(Shrunk)
+        server.call("EVAL", FILL, 0, 500)
+
+        def is_settled():
+            write(server, "INCR", "key:1")
+            return any(name.endswith(layout.ACCEPTED) for name, _size in store.objects())
+
+        wait_until(is_settled, "the archiver has seen the keys")
+        write(server, "FLUSHALL")
+        assert problems(store, server) == ""
+
+
+@pytest.mark.parametrize(
+    ("after", "before", "expected"),
+    [
+        (0, 0, False),
+        (0, 1, True),
+        (2, 9, False),
+        (3, 500, True),
+        (249, 500, True),
+        (250, 500, False),
+    ],
+)
+def test_shrinkage_means_empty_or_under_half(after, before, expected):
+    assert shrinkage.is_far_less(after, before) is expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "why"),
+    [
+        (("CONFIG", "SET", "min-replicas-max-lag", "10"), "min-replicas-max-lag is 10"),
+        (("ACL", "SETUSER", "default", "-config"), "CONFIG GET is refused"),
+        (("REPLICAOF", LOOPBACK, "0"), "it is a replica"),
+    ],
+)
+def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server):
+    address = Address(LOOPBACK, server.port)
+    server.call("CONFIG", "SET", "min-replicas-to-write", 1, "min-replicas-max-lag", 1)
+    run.require_bound(address, 5)
+    server.call(*settings)
+    with pytest.raises(UsageError) as caught:
+        run.require_bound(address, 5)
+    assert why in caught.value.why
+
+
+def test_suggests_exports_when_replication_is_refused(server, store):
+    server.call("ACL", "SETUSER", "default", "-psync")
+    with pytest.raises(SturdisError) as caught:
+        run.run(target(server), str(store), print, threading.Event())
+    assert caught.value.code == "archive.refused"
+    assert "--exports" in caught.value.do

@@ -1,0 +1,92 @@
+"""Names of an archive's objects, and what follows from them."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.layout import Link, Place, SegmentHead, SegmentObject
+from sturdis.errors import ArchiveError
+
+pytestmark = pytest.mark.pure
+
+PLACES = st.builds(Place, st.integers(1, 10**9), st.integers(0, 10**18), st.integers(0, 4 * 10**12))
+CHAIN = layout.chain_name("0123456789" * 4, 1_798_029_331_700)
+HEAD = SegmentHead(7, "f" * 40, 100, 200, 3, 1_798_029_331_700, "a" * 64, 10)
+
+
+@given(PLACES, st.integers(1, 1_000))
+def test_object_name_encodes_its_position(place, count):
+    stored = SegmentObject(place, count, 5)
+    (chain,) = layout.chains([(f"{CHAIN}/{stored}", 5)])
+    assert (chain.name, chain.segments) == (CHAIN, (stored,))
+
+
+def test_segments_that_were_merged_count_once():
+    def names(*objects: tuple[int, int]):
+        return [(f"{CHAIN}/{SegmentObject(Place(at, 0, 0), count)}", 0) for at, count in objects]
+
+    (chain,) = layout.chains(names((1, 1), (2, 1), (3, 1), (1, 3), (4, 1), (5, 2), (6, 1), (9, 1)))
+    assert [(one.number, one.count) for one in chain.segments] == [(1, 3), (4, 1), (5, 2), (9, 1)]
+    assert chain.missing() == (7, 8)
+
+
+@given(st.lists(PLACES, min_size=2))
+def test_names_sort_by_position(places):
+    usual = [place for place in places if place.number < 10**8 and place.offset < 10**15]
+    assert [str(place) for place in sorted(usual)] == sorted(map(str, usual))
+
+
+def test_snapshot_counts_only_with_its_record():
+    begun = (f"{CHAIN}/{layout.BEGUN}", 0)
+    place = Place(1, 0, 0)
+    snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT}", 9)
+    record = (f"{CHAIN}/{place}{layout.RECORD}", 9)
+    for objects, expected in (
+        ([begun], ()), ([begun, snapshot], ()), ([record], ()), ([record, snapshot], (place,)),
+    ):  # fmt: skip
+        (chain,) = layout.chains(objects)
+        assert chain.snapshots == expected
+    assert chain.begun_ms == 1_798_029_331_700
+
+
+def test_ignores_unrelated_objects():
+    assert layout.chains([("a/b", 1), (f"{CHAIN}/x", 1), (f"x/{Place(1, 0, 0)}.aof.zst", 1)]) == ()
+
+
+def test_reports_missing_sequence_numbers():
+    names = (f"{CHAIN}/{Place(number, 0, 0)}{layout.SEGMENT}" for number in (1, 2, 5))
+    (chain,) = layout.chains((name, 0) for name in names)
+    assert chain.missing() == (3, 4)
+
+
+def test_segment_header_fits_the_length_limit():
+    longest = SegmentHead(10**12, "f" * 40, 2**63, 2**63, 2**31, 10**15, "f" * 64, 2**63)
+    assert len(longest.line()) <= layout.LONGEST_HEAD
+
+
+def test_an_object_is_split_into_its_segments():
+    first, second = HEAD.line() + b"body\r\nmore", HEAD.line() + b"#STURDIS x"
+    assert list(layout.split("name", first + second)) == [
+        (HEAD, b"body\r\nmore", first),
+        (HEAD, b"#STURDIS x", second),
+    ]
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"#STURDIS {}\r\n", b"*1\r\n", b"#STURDIS x", b"\xff", HEAD.line()]
+)
+def test_content_without_a_header_is_damaged(content):
+    with pytest.raises(ArchiveError) as caught:
+        list(layout.split("name", content))
+    assert caught.value.code == "archive.damaged"
+
+
+@pytest.mark.parametrize(
+    ("number", "before"),
+    [(8, Link(100, "a" * 64)), (7, Link(101, "a" * 64)), (7, Link(100, "b" * 64))],
+)
+def test_segment_with_wrong_position_or_history_is_damaged(number, before):
+    layout.require_successor("name", HEAD, 7, Link(100, "a" * 64))
+    with pytest.raises(ArchiveError):
+        layout.require_successor("name", HEAD, number, before)

@@ -1,0 +1,95 @@
+"""When jobs count as lost, and when as back."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.archive import losses
+from sturdis.data.archive.losses import Comparison, Events, LostQueue
+from sturdis.model import formats
+from sturdis.model.bullmq.queues import Queue
+
+pytestmark = pytest.mark.pure
+
+MAILS, OTHER = Queue("bull", "mails"), Queue("bull", "other")
+
+NOW = 1_800_000_000_000
+
+
+@pytest.mark.slow
+@given(st.lists(st.integers(0, 3), min_size=1, max_size=20), st.data())
+def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
+    jobs = [(b"%d" % number, NOW + delay) for number, delay in enumerate(delays)]
+    lost, back = LostQueue(Queue("bull", "caf\udce9")), set()
+    for job in jobs:
+        lost.add(*job)
+    ways = st.sampled_from(("same id", "new id", "mark", "reused id"))
+    for (job, timestamp), way in data.draw(st.lists(st.tuples(st.sampled_from(jobs), ways))):
+        if way == "mark":
+            lost.see_marks([(b"%b@%d@0123456789ab" % (job, timestamp), b"restored")])
+        elif way == "new id":
+            lost.see(b"%b-%d" % (job, timestamp), timestamp)
+        else:
+            lost.see(job, timestamp + 1000 * (way == "reused id"))
+        back |= set() if way == "reused id" else {job}
+        lost = formats.decode(formats.encode(lost), LostQueue)
+        assert lost.jobs == len(jobs) - len(back)
+
+
+def test_staged_job_counts_as_restored_only_once_listed():
+    lost, mark = LostQueue(MAILS), b"7@%d" % NOW
+    lost.add(b"7", NOW)
+    for value in (b"staged", b"merging abc"):
+        lost.see_marks([(mark, value), (b"format", b"1")])
+        lost.see(b"7", NOW)
+        assert lost.jobs == 1
+    lost.see_marks([(b"abc", b"1")])
+    assert lost.jobs == 0
+
+
+def test_any_job_of_a_scheduler_replaces_its_lost_one():
+    lost = LostQueue(MAILS)
+    lost.add(b"repeat:nightly:100", NOW)
+    lost.see(b"repeat:hourly:200", NOW)
+    assert lost.jobs == 1
+    lost.see(b"repeat:nightly:200", NOW + 5)
+    assert lost.jobs == 0
+
+
+@pytest.mark.parametrize("job", [b"7", b"ann@example.org", b"a@1", b"a@%d" % NOW])
+@pytest.mark.parametrize("file", [b"", b"@0123456789ab", b"@012345678901"])
+def test_parses_job_id_and_time_from_a_mark(job, file):
+    assert losses.marked_job(b"%b@%d%b" % (job, NOW, file)) == (job, NOW)
+
+
+def queue(**seen):
+    return Comparison(**{"exists": True, "counter_fell": False, "events": None, "gone": 3} | seen)
+
+
+TRIMMED = Events(is_complete=False)
+
+
+@pytest.mark.parametrize(
+    ("mails", "other", "verdict"),
+    [
+        (queue(events=Events(has_entry=True)), queue(exists=False), "intact"),
+        (queue(exists=False), queue(survivors=1000), "lost"),
+        (queue(counter_fell=True, survivors=5), queue(), "lost"),
+        (queue(has_reused_id=True, events=TRIMMED), queue(), "lost"),
+        (queue(events=Events()), queue(survivors=1), "lost"),
+        (queue(events=TRIMMED), queue(survivors=1), "intact"),
+        (queue(events=TRIMMED), queue(exists=False), "lost"),
+        (queue(events=TRIMMED), queue(), "unknown"),
+        (queue(lacks_job_not_due=True), queue(), "lost"),
+        (queue(survivors=1), queue(counter_fell=True), "unknown"),
+    ],
+)
+def test_loss_after_a_restart_requires_evidence(mails, other, verdict):
+    assert losses.judge({MAILS: mails, OTHER: other}, is_same_history=False)[MAILS] == verdict
+
+
+def test_reused_id_does_not_resolve_a_lost_job():
+    told = [(b"completed", b"1"), (b"added", b"2"), (b"completed", b"2"), (b"active", b"3")]
+    entries = [((9, at), {b"event": kind, b"jobId": job}) for at, (kind, job) in enumerate(told)]
+    assert losses.events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}
+    assert losses.events_since((5, 0), entries, is_untrimmed=False).ran == set()

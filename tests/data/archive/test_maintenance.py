@@ -1,0 +1,164 @@
+"""An archiver proves its archive, adds snapshots, and prunes only with a retention."""
+
+import urllib.request
+
+import pytest
+
+from sturdis.data.archive import run, segments
+from sturdis.data.archive.notices import Followed, Proven, Removed, Renewed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.maintenance import (
+    DAY_SECONDS,
+    REPLAY_BYTES,
+    Baseline,
+    Policy,
+    Round,
+    read_baseline,
+)
+from sturdis.data.restore.maintenance import maintain
+from sturdis.health.doctor.run import doctor
+from sturdis.model.address import Address
+from tests.support.archives import (
+    SETTINGS,
+    archiving,
+    digest,
+    maintained,
+    restored,
+    wait_until_stored,
+)
+from tests.support.counting_store import folder_listings
+from tests.support.running import error_code, running, sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store(str(tmp_path / "archive"))
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as started:
+        yield started
+
+
+@pytest.mark.slow
+def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path):
+    with maintained(
+        f"redis://{LOOPBACK}:{server.port}", store, Policy(keep=0.1, every=0.5)
+    ) as next_notice:
+        next_notice(Followed)
+        (first,) = segments.chains(store)[0].snapshots
+        server.call("SET", "key", 1)
+        assert next_notice(Proven).proof.differences == ()
+        next_notice(Renewed)
+        while first in segments.chains(store)[0].snapshots:
+            next_notice(Removed)
+        expected = digest(server)
+    with restored(store, "latest", tmp_path / "back") as again:
+        assert digest(again) == expected
+
+
+def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
+    request = Round(str(store), Address(LOOPBACK, server.port), Policy(keep=0.001))
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        before = read_baseline(store)
+        for number in range(100):
+            store.create(f"other/{number}", b"")
+        with folder_listings() as listings:
+            outcome = maintain(request)
+    assert outcome.renewed
+    assert sum(entries > 100 for entries in listings) == 2
+    assert before.after(outcome) == read_baseline(store) != before
+
+
+def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, store):
+    def one_round(keep):
+        before = set(store.objects())
+        outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy(keep)))
+        assert before <= set(store.objects())
+        return outcome
+
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        assert one_round(None).renewed
+        server.call("SET", "lost", 1)
+        wait_until_stored(server)
+        (chain,) = segments.chains(store)
+        store.remove(chain.segment(chain.segments[-1]))
+        outcome = one_round(0.001)
+    assert outcome.proven.proof.differences
+    assert outcome.renewed is None
+
+
+def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_path):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
+        snapshot.write_bytes(snapshot.read_bytes()[:-8])
+        assert run.status(str(store), None).problems == ()
+        outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy()))
+    assert outcome.needs_full_resync
+    assert outcome.is_worth_a_retry
+    assert "is damaged" in run.status(str(store), None).problems[0]
+
+
+def test_names_the_permissions_that_a_proof_needs(server, store):
+    rights = ("+psync", "+replconf", "+ping", "+info")
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        login = Address(LOOPBACK, server.port, username="backup", password="secret")
+        outcome = maintain(Round(str(store), login, Policy()))
+        assert "+@read" in outcome.failed.do
+        assert outcome.needs_full_resync
+        advised = ("+@read", "+@transaction", "+select", "+time", "%R~*")
+        server.call("ACL", "SETUSER", "backup", *advised)
+        outcome = maintain(Round(str(store), login, Policy()))
+    assert (outcome.failed, outcome.proven.proof.keys) == (None, 1)
+
+
+def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
+    assert Policy().interval == Policy(keep=30 * DAY_SECONDS).interval == DAY_SECONDS
+    assert (Policy(keep=3600).interval, Policy(keep=3600, every=60).interval) == (3600, 60)
+    small, large = (Baseline("", 7, size, 0, None) for size in (1, REPLAY_BYTES))
+    assert (small.is_outgrown(REPLAY_BYTES), small.is_outgrown(7 + REPLAY_BYTES)) == (False, True)
+    assert not large.is_outgrown(7 + REPLAY_BYTES)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [("--keep", "1d", "--no-snapshots"), ("--sentinel", "x"), ("--serve", "0", "--adopt")],
+)
+def test_an_option_without_effect_is_refused(options, store):
+    answer = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))
+    assert error_code(answer) == "usage"
+    assert "would have no effect" in answer.stderr
+
+
+@pytest.mark.slow
+def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tmp_path):
+    with running("--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s") as up:
+
+        def metrics():
+            with urllib.request.urlopen(up.ready["metrics"]) as reply:
+                return reply.read().decode()
+
+        def diagnoses():
+            return [one.seen for one in doctor(up.url).found if one.id == "archive"]
+
+        up.cli("set", "key", "1")
+        assert up.next_event("archive-proven")["proof"]["keys"] == 1
+        wait_until(lambda: "\nsturdis_archive_healthy 1" in metrics(), "the archive is healthy")
+        assert diagnoses() == []
+        (tmp_path / "archive").rename(tmp_path / "unmounted")
+        assert "there is no archive" in diagnoses()[0]
+        wait_until(lambda: "\nsturdis_archive_healthy 0" in metrics(), "the loss is noticed")
+        (tmp_path / "unmounted").rename(tmp_path / "archive")

@@ -1,0 +1,135 @@
+"""A bucket on a real S3 server, behind a link that is slow, drops connections or goes silent."""
+
+import os
+
+import pytest
+
+from sturdis.data.archive import run
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.bucket_store import PART
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.s3_store import S3Store
+from sturdis.data.archive.stores.store import ExistsError
+from sturdis.data.restore.prove import prove
+from sturdis.errors import ArchiveError
+from sturdis.model.target import TargetRequest
+from tests.support import buckets
+from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.bad_links import FAULTS, BadLink
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("s3")
+
+SILENCE = 2
+LARGE = os.urandom(3_000_000)
+
+
+@pytest.fixture(scope="module")
+def bucket(tmp_path_factory):
+    with buckets.s3_server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def link(bucket):
+    with BadLink(bucket.port) as proxy:
+        os.environ.update(bucket.environ(AWS_ENDPOINT_URL=f"http://{LOOPBACK}:{proxy.port}"))
+        yield proxy
+
+
+@pytest.fixture
+def store(link, tmp_path):
+    return S3Store(buckets.BUCKET, tmp_path.name, silence=SILENCE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store):
+    store.create("large", LARGE)
+    link.fault, link.after, link.times = fault, len(LARGE) // 3, 2
+    assert b"".join(store.read("large")) == LARGE
+    assert link.hits == (0 if fault == "slow" else 2)
+    assert link.answered < 1.3 * len(LARGE), "nothing large came twice"
+
+
+@pytest.mark.slow
+def test_a_download_that_makes_progress_survives_any_number_of_drops(link, store):
+    store.create("large", LARGE)
+    link.fault, link.after, link.times = "dropping", 200_000, 1000
+    assert b"".join(store.read("large")) == LARGE
+    assert link.hits > 10
+
+
+def test_a_download_does_not_mix_two_versions_of_an_object(link, store):
+    store.create("large", LARGE)
+    link.fault, link.after = "silent", len(LARGE) // 3
+    chunks = store.read("large")
+    next(chunks)
+    with BadLink(link.target) as other:
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{other.port}"
+        open_store(str(store)).upload("large", [LARGE[::-1]])
+    with pytest.raises(ArchiveError, match="cannot be used"):
+        b"".join(chunks)
+
+
+@pytest.mark.parametrize("fault", ["dropping", "silent"])
+def test_each_request_survives_a_broken_connection(fault, link, store):
+    def broken(request, *arguments):
+        link.fault, link.times = fault, link.hits + 1
+        result = request(*arguments)
+        assert link.hits == link.times
+        return result
+
+    broken(store.create, "one", b"first")
+    with pytest.raises(ExistsError):
+        store.create("one", b"second")
+    assert broken(store.objects) == [("one", 5)]
+    broken(store.remove, "one")
+    assert store.objects() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART + 1)]
+)
+def test_an_upload_is_stored_whole(fault, size, link, store):
+    content = (LARGE * 3)[:size]
+    link.fault, link.after = fault, 1_000_000
+    store.upload("large", [content[:100], content[100:]])
+    link.fault = ""
+    assert b"".join(store.read("large")) == content
+
+
+def test_slow_upload_gets_more_time(link, tmp_path):
+    link.fault, link.rate = "slow", 100_000
+    impatient = S3Store(buckets.BUCKET, tmp_path.name, silence=0.5)
+    impatient.upload("slow", [LARGE[:200_000]])
+    link.fault = ""
+    assert b"".join(open_store(str(impatient)).read("slow")) == LARGE[:200_000]
+
+
+def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
+    link.fault, link.times = "silent", 1000
+    with pytest.raises(ArchiveError) as caught:
+        S3Store(buckets.BUCKET, tmp_path.name, silence=0.1).objects()
+    assert "did not answer in time" in caught.value.why
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_path):
+    link.fault, link.after = "dropping", 1_000_000
+    with start_server(tmp_path / "live", *SETTINGS) as server:
+        server.call("SET", "large", LARGE)
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            server.call("SET", "later", 1)
+            wait_until_stored(server)
+            link.times = 1000
+            target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
+            assert prove(target, str(store), None).differences == ()
+            expected = digest(server)
+    assert not any(one.damage for one in run.verify(str(store), lambda *_: None))
+    with restored(store, "latest", tmp_path / "back") as again:
+        assert digest(again) == expected
+    assert link.hits >= 7

@@ -1,0 +1,42 @@
+"""The rules that pair the databases of a store with those of a server."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.archive.pairing import Server, pair
+
+pytestmark = pytest.mark.pure
+
+NUMBERS = st.integers(0, 3)
+NAMES = st.frozensets(st.sampled_from(["cache:6379", "main of sentinel:26379", "3f9a"]))
+SERVERS = st.builds(Server, NAMES, st.none() | NUMBERS)
+any_pair = given(SERVERS, st.sets(NUMBERS), SERVERS)
+
+
+@any_pair
+def test_source_is_compared_where_it_was_stored_from(stored, databases, server):
+    pairing = pair(stored, databases, server)
+    assert pairing.is_source == bool(stored.names & server.names)
+    if pairing.is_source or server.db is None:
+        assert all(pairing.compared_in(db) == db for db in databases)
+
+
+@any_pair
+def test_databases_are_never_merged(stored, databases, server):
+    pairing = pair(stored, databases, server)
+    restored = {*filter(pairing.restores, databases)}
+    assert len({*map(pairing.compared_in, databases)}) == len(databases)
+    assert pairing.into_db == server.db
+    if server.db is None:
+        assert (restored, pairing.is_ambiguous) == (databases, False)
+    elif server.db in databases or (pairing.is_source and stored.db in (None, server.db)):
+        assert (restored, pairing.is_ambiguous) == (databases & {server.db}, False)
+    elif len(databases) > 1:
+        assert (restored, pairing.is_ambiguous) == (set(), True)
+
+
+@given(NUMBERS, NUMBERS)
+def test_only_database_moves_onto_another_server(old, new):
+    pairing = pair(Server(frozenset({"old"})), {old}, Server(frozenset({"new"}), new))
+    assert (pairing.restores(old), pairing.compared_in(old)) == (True, new)

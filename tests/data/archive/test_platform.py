@@ -1,0 +1,231 @@
+"""The archiver on a platform: deployments, the heartbeat, its costs, and the manual's example."""
+
+import json
+import re
+import subprocess
+import threading
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from queue import SimpleQueue
+
+import pytest
+import yaml
+from msgspec.structs import astuple
+
+from sturdis.access.reach.server import at_address
+from sturdis.cli.archive.run import THRIFTY_SECONDS
+from sturdis.data.archive import cost, heartbeat, run
+from sturdis.data.archive.exports import cost as exports_cost
+from sturdis.data.archive.exports import run as exporting
+from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL
+from sturdis.data.archive.exports.records import Progress, QueueState, Record
+from sturdis.data.archive.exports.run import Exporter
+from sturdis.data.archive.notices import Followed, HeartbeatFailed, Waiting
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.errors import ArchiveError
+from tests import tiers
+from tests.support.archives import archiving
+from tests.support.backup_sites import Stream
+from tests.support.running import STURDIS
+from tests.support.servers import LOOPBACK, PATIENCE, wait_until
+
+embedded = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def site(tmp_path):
+    with ExitStack() as stack:
+        yield Stream(tmp_path, stack)
+
+
+@contextmanager
+def receiver():
+    """Yield the URL of a web server, and the queue of the paths and bodies that it gets."""
+    requests = SimpleQueue()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            requests.put((self.path, self.rfile.read(int(self.headers["Content-Length"] or 0))))
+            self.send_response(204)
+            self.end_headers()
+
+        do_POST = do_GET  # noqa: N815
+
+        def log_message(self, *_words):
+            pass
+
+    with ThreadingHTTPServer((LOOPBACK, 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            yield f"http://{LOOPBACK}:{server.server_port}", requests
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def process(*words, **options):
+    """Run Sturdis, and yield a function that returns its next JSON event with a field."""
+    command = [*STURDIS, *words, "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as child:
+        try:
+            yield lambda field: next(
+                event for event in map(json.loads, child.stdout) if field in event
+            )
+        finally:
+            child.terminate()
+
+
+@embedded
+@pytest.mark.slow
+def test_a_second_archiver_takes_over_when_the_first_ends(site):
+    notices, stop = SimpleQueue(), threading.Event()
+    arguments = (site.url, site.address, notices.put, stop)
+    second = threading.Thread(target=run.run, args=arguments, kwargs={"patience": PATIENCE})
+    site.plant("mails", 1)
+    try:
+        with archiving(site.server, site.store) as first:
+            first.next(Followed)
+            second.start()
+            assert isinstance(notices.get(timeout=PATIENCE), Waiting)
+        site.plant("mails", 1)
+        assert not notices.get(timeout=PATIENCE).anew
+        assert site.status()["problems"] == []
+    finally:
+        stop.set()
+        second.join()
+
+
+@embedded
+@pytest.mark.slow
+def test_a_second_archiver_ends_when_its_patience_does(site):
+    with archiving(site.server, site.store) as first:
+        first.next(Followed)
+        with pytest.raises(ArchiveError) as raised:
+            run.run(site.url, site.address, lambda _notice: None, threading.Event(), patience=3)
+    assert (raised.value.code, first.error) == ("archive.other_writer", None)
+
+
+@pytest.mark.slow
+def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
+    answers, notices = iter([False, False, True]), SimpleQueue()
+    unanswered = []
+
+    def beat():
+        unanswered.append(next(answers, None))
+        return "HTTP status 404"
+
+    with heartbeat.beating(beat, lambda: next(answers, False), notices.put):
+        assert notices.get(timeout=PATIENCE) == HeartbeatFailed("HTTP status 404")
+    assert unanswered == [None]
+
+
+@embedded
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [(), ("--exports",)])
+def test_thrifty_mode_announces_far_fewer_uploads(site, kind):
+    site.plant("mails", 1)
+    uploads = []
+    for mode in ("--no-thrifty", "--thrifty"):
+        with process("archive", "run", site.url, site.address + mode, *kind, mode) as next_event:
+            daily = next_event("uploads_a_day")
+        assert 0 < daily["commands_a_day"]["idle"] < daily["commands_a_day"]["busy"]
+        uploads.append(daily["uploads_a_day"]["busy"])
+    assert uploads[0] > 10 * uploads[1]
+
+
+@embedded
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_an_unexpected_error_in_the_journal_ends_the_archiver(site):
+    class StoreWithABug(FolderStore):
+        is_broken = False
+
+        def create(self, name, content):
+            if self.is_broken:
+                raise KeyError(name)
+            super().create(name, content)
+
+    def break_the_journal(_notice):
+        store.is_broken = True
+        site.plant("mails", 1)
+
+    site.plant("mails", 1)
+    store = StoreWithABug(site.address)
+    with pytest.raises(RuntimeError, match="the journal has crashed"):
+        Exporter(at_address(site.url), store, break_the_journal).run(threading.Event())
+
+
+@embedded
+@pytest.mark.tier("node")
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [(), ("--exports",)])
+def test_the_compose_example_tells_each_loss_but_no_intended_drain(site, kind, tmp_path):
+    """Runs each service's command with only its variables and mounts; no engine is involved."""
+    manual = (tiers.ROOT / "docs/backup.md").read_text()
+    spec, compose = re.findall(r"(?s)```yaml\n(.*?)```", manual)
+    (tmp_path / "sturdis.yaml").write_text(spec)
+    services = yaml.safe_load(compose)["services"]
+    for queue, jobs in (("previews", 30), ("trial", 2), ("invoices", 3)):
+        site.plant(queue, jobs)
+    with receiver() as (url, requests), ExitStack() as stack:
+        given = {"STURDIS_NOTIFY": f"{url}/notify", "STURDIS_ARCHIVE_HEARTBEAT": f"{url}/backup"}
+        places = {"redis://redis:6379": site.url, "s3://BUCKET/PREFIX": site.address}
+        places["/var/lib/sturdis"] = str(tmp_path / "state")
+
+        def start(name, *options):
+            service = services[name]
+            variables = dict(entry.partition("=")[::2] for entry in service["environment"])
+            assert "AWS_SECRET_ACCESS_KEY" in variables
+            assert f"./sturdis.yaml:{variables['STURDIS_SPEC']}:ro" in service["volumes"]
+            environment = {name: given[name] for name in variables.keys() & given.keys()}
+            environment |= {"STURDIS_SPEC": str(tmp_path / "sturdis.yaml"), "HOME": str(tmp_path)}
+            words = [places.get(word, word) for word in service["command"]]
+            stack.enter_context(process(*words, *options, env=environment))
+
+        def told(queue):
+            while True:
+                path, body = requests.get(timeout=PATIENCE)
+                notices = json.loads(body)["notices"] if path == "/notify" else ()
+                losses = [notice for notice in notices if notice["id"] in ("archive", "jobs.lost")]
+                assert not [loss for loss in losses if "previews" in loss["seen"]]
+                if any(queue in loss["seen"] for loss in losses):
+                    return
+
+        start("backup", *kind)
+        assert requests.get(timeout=PATIENCE)[0] == "/backup"
+        start("watch", "--every", "1s")
+        wait_until((tmp_path / "state/state.json").exists, "watch has made a round")
+        for queue in ("previews", "trial", "invoices"):
+            site.app(f"await queue('{queue}').obliterate();")
+            if queue != "previews":
+                told(queue)
+
+
+@pytest.mark.pure
+def test_the_table_of_costs_is_what_the_archiver_estimates():
+    started = Progress(last_event="1-0")
+    queues = tuple(QueueState("bull", f"q{n}", 0, "", {}, started, started) for n in range(5))
+
+    def of_exports(every, full_every, pace):
+        return exports_cost.estimate(Record(
+            time_ms=0, took_ms=0, every_ms=round(1000 * every), sources=(), masters=1, size=0,
+            sha256="", queues=queues, commands=400, full_every_ms=round(1000 * full_every),
+            journal_ms=pace.window_ms,
+        ))  # fmt: skip
+
+    estimates = {
+        "the stream": cost.of_stream(1),
+        "the stream, with `--thrifty`": cost.of_stream(THRIFTY_SECONDS),
+        "exports": of_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
+        "exports, with `--thrifty`": of_exports(
+            exporting.JOURNALED_EVERY_IF_BILLED, exporting.FULL_EVERY_IF_BILLED, BILLED
+        ),
+    }
+    rows = []
+    for name, estimate in estimates.items():
+        commands, requests, uploads = map(astuple, astuple(estimate))
+        of_store = (0.4 * total + 4.6 * puts for total, puts in zip(requests, uploads, strict=True))
+        a_day = (*of_store, *(2 * number for number in commands))
+        rows.append(
+            f"| {name} | " + " | ".join(f"${30 * price / 1e6:.2f}" for price in a_day) + " |"
+        )
+    assert "\n".join(rows) in (tiers.ROOT / "docs/backup-reference.md").read_text(), "\n".join(rows)

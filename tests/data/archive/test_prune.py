@@ -1,0 +1,77 @@
+"""`archive prune` and `archive snapshot` never cost the last good copy."""
+
+import json
+
+import pytest
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from tests.support.archives import SETTINGS, archiving, restored, wait_until_stored
+from tests.support.running import sturdis
+from tests.support.servers import start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+SOON = ("--days", "0.0000001", "--yes", "--json")
+"""Nothing older than 9 ms is kept."""
+
+
+@pytest.fixture
+def place(tmp_path):
+    return tmp_path / "archive"
+
+
+def written(server, store, *words, **options):
+    """Archive what a command writes."""
+    with archiving(server, store, **options) as archiver:
+        archiver.next(Followed)
+        server.call(*words)
+        wait_until_stored(server)
+
+
+def now(server):
+    """Return the server's time in seconds."""
+    return int(server.info("server")["server_time_usec"]) / 1e6
+
+
+def test_keeps_the_data_of_another_server(place, tmp_path):
+    store = open_store(place.as_uri())
+    with start_server(tmp_path / "one", *SETTINGS) as one:
+        written(one, store, "SET", "only", "here")
+    with start_server(tmp_path / "two", *SETTINGS) as two:
+        written(two, store, "SET", "of", "another", claimed=True)
+    before = dict(store.objects())
+    (first, _second) = segments.chains(store)
+    assert sturdis("archive", "prune", *SOON, str(store)).returncode == 0
+    kept = {name for name in before if name.startswith(first.name)}
+    assert kept <= dict(store.objects()).keys()
+
+
+def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(place, tmp_path):
+    store = open_store(place.as_uri())
+    with start_server(tmp_path / "data", *SETTINGS) as server:
+        written(server, store, "MSET", "a", "1", "b", "2")
+    assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
+    newest = max(place.glob("*/*.rdb.zst"))
+    newest.write_bytes(newest.read_bytes()[:50])
+    before = dict(store.objects())
+    refused = sturdis("archive", "prune", *SOON, str(store))
+    assert json.loads(refused.stdout)["error"]["code"] == "archive.damaged"
+    assert dict(store.objects()) == before
+
+
+def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(place, tmp_path):
+    store = open_store(place.as_uri())
+    with start_server(tmp_path / "data", *SETTINGS) as server:
+        with archiving(server, store) as archiver:
+            archiver.next(Followed)
+            server.call("SET", "lasts", "1", "PX", 2_000)
+            wait_until_stored(server)
+        server.call("PERSIST", "lasts")
+        due = now(server) + 2
+        wait_until(lambda: now(server) > due, "the time at which it would end")
+        assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
+        written(server, store, "SET", "later", "1")
+    with restored(store, "latest", tmp_path / "back") as again:
+        assert again.call("GET", "lasts") == b"1"

@@ -1,0 +1,187 @@
+"""A lost volume: the scripts of a pod get back what the archive has, in the server's image."""
+
+import os
+import shutil
+import threading
+import time
+
+import pytest
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive import run as archive
+from sturdis.data.archive.notices import Followed, Proven, Removed, Renewed, ServerRestored
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.restore import serving
+from sturdis.errors import SturdisError
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.spec import Archive, Spec
+from sturdis.model.target import TargetRequest
+from tests.support import buckets, shells
+from tests.support.bad_links import BadLink
+from tests.support.restoring_pod import Pod, next_of
+from tests.support.servers import LOOPBACK, wait_until
+from tests.support.shells import IMAGES
+from tests.support.started import WITH_PASSWORDS
+
+
+def await_stored(pod: Pod, word: bytes) -> None:
+    def is_stored() -> bool:
+        return any(archive.log(pod.store, lambda command: word in command.words))
+
+    wait_until(is_stored, "the archive has it")
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("spec", [Spec(), WITH_PASSWORDS], ids=["open", "passwords"])
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES)
+def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
+    shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
+    pod = Pod(shell, tmp_path, spec)
+    with pod.archived() as notices:
+        assert "this is a new server" in pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
+            link.call("SET", "bull:mails:id", "7")
+            link.call("SELECT", 3)
+            link.call("SET", "elsewhere", "last")
+            await_stored(pod, b"elsewhere")
+        shutil.rmtree(tmp_path / "data")
+        assert "the data is back" in pod.restore()
+        assert next_of(ServerRestored, notices)
+        assert [one.name for one in (tmp_path / "data").iterdir()] == ["appendonlydir"]
+        with pod.running() as link:
+            assert link.call("GET", "bull:mails:id") == b"%d" % (7 + SPARE_IDS)
+            link.call("SELECT", 3)
+            assert link.call("GET", "elsewhere") == b"last"
+    # Nobody answers now, and nobody is asked.
+    assert pod.restore() == ""
+
+
+@pytest.fixture
+def pod(tmp_path):
+    """Return a pod without a password, of this machine's Redis."""
+    server = str(shutil.which("redis-server"))
+    return Pod(shells.shell("dash", server, tmp_path / "image", client=True), tmp_path, Spec())
+
+
+@pytest.mark.slow
+@pytest.mark.tier("redis-server")
+@pytest.mark.tier("s3")
+def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
+    value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
+    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as link:
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{link.port}"
+        with pod.running() as server:
+            server.call("SET", "in the snapshot", value)
+            with pod.archived() as notices:
+                next_of(Followed, notices)
+                server.call("SET", "in the stream", value)
+                await_stored(pod, b"in the stream")
+        shutil.rmtree(tmp_path / "data")
+        link.fault, link.after, link.times = "dropping", 1 << 20, 100
+        with pod.archived():
+            assert "the data is back" in pod.restore()
+    assert link.hits >= 2
+    with pod.running() as server:
+        assert server.call("MGET", "in the snapshot", "in the stream") == (value, value)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("redis-server")
+def test_queues_are_paused_if_the_archive_lags(pod):
+    with pod.archived() as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("HSET", "bull:mails:meta", "version", "bullmq:5.0.0")
+            link.call("SET", "bull:mails:id", "7")
+            await_stored(pod, b"bull:mails:id")
+    chain = layout.chain_name("f" * 40, time.time_ns() // 1_000_000)
+    open_store(pod.store).create(f"{chain}/{layout.BEGUN}", b"")
+    shutil.rmtree(pod.folder / "data")
+    with pod.archived() as notices:
+        pod.restore()
+        assert next_of(ServerRestored, notices).paused
+        with pod.running() as link:
+            assert link.call("HGET", "bull:mails:meta", "paused") == b"1"
+
+
+UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
+"""Writes what no replica gets."""
+
+
+@pytest.mark.slow
+@pytest.mark.tier("redis-server")
+def test_trial_restore_proves_the_archive_or_fails(pod):
+    with pod.archived() as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            link.call("SET", "greeting", "hello")
+            assert "holds what the server has" in pod.restore("prove")
+            proof = next_of(Proven, notices).proof
+            assert (proof.keys, proof.differences) == (1, ())
+            assert segments.last_proof(open_store(pod.store)) == proof
+            link.call("EVAL", UNSEEN, 0)
+            with pod.start_restoring("prove") as process:
+                out, _err = process.communicate()
+            assert process.returncode == 1, out
+            (difference,) = next_of(Proven, notices).proof.differences
+            assert difference == "db0: 2 keys on the server, 1 restored"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
+def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
+    shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
+    pod = Pod(shell, tmp_path, Spec(archive=Archive(store="s3://any/place")))
+    store = open_store(pod.store)
+    with pod.archived(keep=0.0) as notices:
+        pod.restore()
+        with pod.running() as link:
+            next_of(Followed, notices)
+            for turn in (b"first", b"second"):
+                link.call("SET", turn, "1")
+                pod.restore("prove")
+                renewed = next_of(Renewed, notices)
+            assert next_of(Removed, notices).since_ms < renewed.time_ms  # what was proven stays
+            (chain,) = segments.chains(store)
+            assert len(chain.snapshots) == 2
+            assert chain.snapshots[0].number > 1
+            link.call("SELECT", 3)
+            link.call("SET", "third", "1")
+            await_stored(pod, b"third")
+        shutil.rmtree(tmp_path / "data")
+        pod.restore()
+        with pod.running() as link:
+            assert link.call("EXISTS", "first", "second") == 2
+            link.call("SELECT", 3)
+            assert link.call("GET", "third") == b"1"
+    found, *_begun_since = archive.verify(pod.store, lambda _done, _total: None)
+    assert not found.damage
+    assert not found.chain.problems
+
+
+@pytest.mark.tier("redis-server")
+def test_an_empty_volume_waits_for_an_archive_that_does_not_answer(pod):
+    with pod.start_restoring() as process:
+        assert process.stdout is not None
+        assert "the volume is empty, and the archive does not" in process.stdout.readline()
+        assert "kubectl -n redis logs deployment/redis-archive" in process.stdout.readline()
+        with pod.archived():
+            assert "this is a new server" in process.stdout.readline()
+
+
+def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
+    ours, other = tmp_path / "ours.crt", tmp_path / "other.crt"
+    ours.write_text("ours")
+    other.write_text("other")
+    target, store = TargetRequest(f"redis://{LOOPBACK}:1"), (tmp_path / "archive").as_uri()
+    owner = serving.owner_of(Address(LOOPBACK, 1), ours)
+    assert not segments.begin_archive(open_store(store), owner)
+    with pytest.raises(SturdisError) as caught:
+        serving.run(target, store, lambda _notice: None, threading.Event(), port=0, authority=other)
+    assert caught.value.code == "archive.not_ours"

@@ -1,0 +1,39 @@
+"""The keys of a snapshot and of a RESTORE are read as the server has them."""
+
+import pytest
+
+from sturdis.data.archive.stream.loss import snapshot_keys
+from sturdis.data.archive.stream.loss.snapshot_keys import Key
+from tests.support.running import SERVERS
+from tests.support.servers import start_server
+
+
+def pairs(words):
+    return dict(zip(words[::2], words[1::2], strict=True))
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
+    small, large = (b"timestamp", b"17", b"opts", b"{}"), (b"data", b"x" * 5000, b"opts", b"{}")
+    writes = [("SELECT", 2), ("HSET", "small", *small), ("HSET", "large", *large)]
+    for number in range(1, 350):
+        fields = ("event", "added", "jobId", number, *(("name", "job") * (number % 3 == 0)))
+        writes.append(("XADD", "events", f"{number // 2}-{number % 2}", *fields))
+    reads = [("XDEL", "events", "120-0"), ("DUMP", "large"), ("XRANGE", "events", "-", "+")]
+    with start_server(tmp_path, server=program) as server:
+        *_done, dump, entries = server.call_all([*writes, *reads])
+        server.call("SAVE")
+    data = (tmp_path / "dump.rdb").read_bytes()
+    chunks = (data[at : at + 7] for at in range(0, len(data), 7))
+    found = {(db, key.name): key for db, key in snapshot_keys.keys(chunks)}
+
+    assert found[2, b"small"].fields() == pairs(small)
+    assert found[2, b"large"].fields({b"opts"})[b"opts"] == b"{}"
+    assert Key.of_dump(dump).fields() == pairs(large)
+    stream = Key.of_file(found[2, b"events"].as_file())
+    expected = [(tuple(map(int, one.split(b"-"))), pairs(words)) for one, words in entries]
+    assert stream.stream_state() == ((174, 1), False)
+    assert list(stream.entries(())) == expected
+    later = list(stream.entries((130, 0)))
+    assert later == expected[-len(later) :]
+    assert expected[0][0] < later[0][0] <= (130, 0)

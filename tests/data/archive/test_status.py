@@ -1,0 +1,247 @@
+"""`archive status` with scheduled proofs, slow archivers and clocks, and its advice."""
+
+import re
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+
+import pytest
+from pyrage import x25519
+
+from sturdis.access.local import clock
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive import lease, run, schedule, segments, status
+from sturdis.data.archive.exports import inventory, taking
+from sturdis.data.archive.exports.run import Exporter
+from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.notices import Followed, MaintenanceFailed, Proven, Removed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.maintenance import Policy, Round
+from sturdis.data.restore import points, snapshot
+from sturdis.data.restore.maintenance import maintain
+from sturdis.data.restore.plan import AtTime
+from sturdis.data.restore.prove import RIGHTS, prove
+from sturdis.model.address import Address
+from sturdis.model.target import TargetRequest
+from tests.support.archives import (
+    SETTINGS,
+    archiving,
+    end_with_clock_ahead,
+    maintained,
+    wait_until_stored,
+)
+from tests.support.running import error_code, sturdis, type_line
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+embedded = pytest.mark.tier("embedded")
+
+DAY_MS = 86_400_000
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store(str(tmp_path / "archive"))
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "live", *SETTINGS) as started:
+        yield started
+
+
+def url(server, login=""):
+    return f"redis://{login}{LOOPBACK}:{server.port}"
+
+
+def problems(store, server):
+    return "\n".join(run.status(str(store), TargetRequest(url(server))).problems)
+
+
+def write(server, *words):
+    server.call(*words)
+    return wait_until_stored(server)
+
+
+@pytest.mark.pure
+def test_proof_is_overdue_after_two_intervals_despite_restarts():
+    first = schedule.continued(None, 86_400, DAY_MS)
+    again = schedule.continued(first, 86_400, 3 * DAY_MS)
+    proof = Proof(2 * DAY_MS, "", 0, 0, 0, ())
+    assert again.problem(None, 3 * DAY_MS) == again.problem(proof, 4 * DAY_MS) == ""
+    assert "overdue" in again.problem(None, 4 * DAY_MS)
+    assert "overdue" in again.problem(proof, 5 * DAY_MS)
+    assert schedule.continued(again, None, 4 * DAY_MS) is None
+    failed = again.failed("no rights", proof)
+    assert "no rights" in failed.problem(proof, 2 * DAY_MS)
+    assert failed.problem(Proof(2 * DAY_MS + 1, "", 0, 0, 0, ()), 3 * DAY_MS) == ""
+
+
+@pytest.mark.slow
+@embedded
+def test_status_fails_until_the_user_has_the_documented_rights(server, store):
+    manual = (Path(__file__).parents[3] / "docs/security.md").read_text()
+    documented = re.search(r"a backup of the stream \| `([^`]+)`", manual)[1].split()
+    rights = [one for one in documented if one not in RIGHTS]
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
+    login = url(server, "backup:secret@")
+    with maintained(login, store, Policy(keep=0.1, every=0.5)) as next_notice:
+        next_notice(Followed)
+        for _round in range(2):
+            write(server, "HSET", "bull:mails:meta", "opts.maxLenEvents", clock.now_ms())
+            next_notice(MaintenanceFailed)
+        assert "proof cannot run" in problems(store, server)
+        assert " ".join(RIGHTS) in problems(store, server)
+        server.call("ACL", "SETUSER", "backup", *documented)
+        assert next_notice(Proven, despite_failures=True).proof.differences == ()
+        next_notice(Removed)
+        assert run.status(str(store), TargetRequest(login)).problems == ()
+    assert server.info("stats")["sync_full"] == "1"
+
+
+@pytest.mark.slow
+@embedded
+def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", "+@all", "~*")
+    typed = (url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
+    policy = Policy(every=0.5, server=str(tmp_path / "missing"))
+    with maintained(url(server), store, policy) as next_notice:
+        next_notice(MaintenanceFailed)
+    with ExitStack() as stack:
+        answer = sturdis("archive", "status", str(store))
+        assert answer.returncode == 1
+        assert "proof cannot run" in answer.stdout
+        stack.enter_context(archiving(server, store, known=True)).next(Followed)
+        assert problems(store, server) == "", "this archiver promises no proofs"
+        shown = answer.stdout + sturdis("archive", "status", *typed).stdout
+        commands = set(re.findall(r"sturdis [^`;\n]*", shown))
+        assert len(commands) == 3
+        for command in commands:
+            type_line(command)
+
+
+@embedded
+def test_status_allows_for_the_archivers_write_delay(server, store):
+    every = status.STORED_WITHIN + 2
+    with archiving(server, store, every=every) as archiver:
+        archiver.next(Followed)
+        write(server, "SET", "first", 1)  # at once; the interval begins with it
+        server.call("SET", "second", 1)
+        assert problems(store, server) == ""
+    assert lease.read(store).is_running is False
+
+
+@embedded
+def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        for number in range(4):
+            if number == 2:
+                snapshot.make(str(store), None)
+            end = write(server, "SET", number, 1)
+        wait_until(lambda: segments.chains(store)[0].segments[-1].count == 4, "they are merged")
+        assert end - segments.end_place(store, segments.chains(store)[0]).offset in (0, 14)
+        assert prove(TargetRequest(url(server)), str(store), None).differences == ()
+
+
+@pytest.mark.slow
+@embedded
+def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
+    server.call("MSET", *range(100))
+    for _start in range(2):
+        with archiving(server, store, known=True) as archiver:
+            archiver.next(Followed)
+            write(server, "INCR", "counter")
+            outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy(0.001)))
+            assert outcome.renewed
+        server.call("FLUSHALL")
+        server.call("DEBUG", "CHANGE-REPL-ID")
+    (found,) = run.status(str(store), None).losses
+    assert found.position == run.list_chains(str(store))[0].positions[1]
+
+
+@embedded
+def test_time_refers_to_the_corrected_clock(server, store):
+    def moment():
+        now = clock.now_ms()
+        wait_until(lambda: clock.now_ms() > now + 1, "the clock has advanced")
+        return now + 1
+
+    def meant(time_ms):
+        return points.resolve(store, segments.chains(store), AtTime(time_ms))
+
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        before = moment()
+        write(server, "SET", "first", 1)
+    ahead_ms, during = end_with_clock_ahead(store), moment()
+    assert "clock was ahead" in meant(during).doubt, "also with no later archiver to record it"
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        write(server, "SET", "second", 1)
+        after = moment()
+        write(server, "FLUSHALL")
+    assert (meant(before).point, meant(before).doubt) == (AtTime(before), "")
+    assert "clock was ahead" in meant(during).doubt
+    assert meant(ahead_ms).point == AtTime(ahead_ms), "a time that `list` printed keeps its meaning"
+    answer = sturdis("restore", str(store), "--to", str(after), "--dry-run")
+    assert "keys     2" in answer.stdout
+    assert "clock was set back" in answer.stderr
+    assert "in the future" in run.status(str(store), None).notes[0]
+
+
+@embedded
+@pytest.mark.parametrize(
+    ("state", "is_loss"), [("completed", False), ("failed", False), ("delayed", True)]
+)
+def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, server, store):
+    server.call("HSET", "bull:temporary:meta", "opts.maxLenEvents", 10000)
+    server.call("HSET", "bull:temporary:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
+    server.call("ZADD", f"bull:temporary:{state}", 1, 1)
+    server.call("SET", "bull:temporary:id", 1)
+    assert taking.take(at_address(url(server)), store, DAY_MS).jobs == 1
+    server.call("DEL", *server.call("KEYS", "bull:temporary:*"))
+    assert bool(inventory.status(store, at_address(url(server))).problems) is is_loss
+
+
+@pytest.mark.slow
+@embedded
+def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
+    stop, policy = Event(), Policy(server=str(tmp_path / "missing"))
+
+    def notify(notice):
+        if isinstance(notice, MaintenanceFailed):
+            stop.set()
+
+    Exporter(at_address(url(server)), store, notify, maintenance=policy).run(stop)
+    (problem,) = inventory.status(store).problems
+    assert "proof cannot run" in problem
+    type_line(re.search(r"`(sturdis [^`]*)`", problem)[1])
+    assert inventory.status(store).problems == ()
+
+
+@embedded
+def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_path):
+    server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
+    server.call("HSET", "bull:mails:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
+    server.call("ZADD", "bull:mails:delayed", 1, 1)
+    server.call("SET", "bull:mails:id", 1)
+    taking.take(at_address(url(server)), store, DAY_MS)
+    (path,) = (tmp_path / "archive").glob("exports/*.jsonl.zst")
+    path.write_bytes(path.read_bytes()[:-5])
+    words = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", url(server))
+    assert error_code(sturdis(*words, "--yes")) == "archive.damaged"
+    assert "was found damaged" in inventory.status(store).problems[0]
+    taking.take(at_address(url(server)), store, DAY_MS)
+    assert inventory.status(store).problems == ()
+
+
+@embedded
+def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
+    (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
+    with archiving(server, store) as first:
+        first.next(Followed)
+        words = ("archive", "run", url(server), str(store), "--key-file", str(tmp_path / "key"))
+        assert "[archive.other_writer]" in sturdis(*words).stderr
+        write(server, "SET", "key", 1)
+        assert (first.error, problems(store, server)) == (None, "")

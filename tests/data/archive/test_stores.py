@@ -1,0 +1,336 @@
+"""What every store of archives does: a folder, a bucket on a real S3 server, and one in Azurite."""
+
+import contextlib
+import json
+import os
+import threading
+
+import pytest
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive.notices import Followed, Interrupted, Recovered
+from sturdis.data.archive.stores import contract
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import ExistsError, exists, is_guarded
+from sturdis.errors import ArchiveError, UsageError
+from tests import tiers
+from tests.support import buckets
+from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.keys import Key
+from tests.support.servers import start_server
+
+ADDRESSES = (
+    pytest.param("folder", id="folder"),
+    pytest.param("bucket", id="s3", marks=pytest.mark.tier("s3")),
+    pytest.param("container", id="azure", marks=pytest.mark.tier("azurite")),
+)
+
+
+@pytest.fixture(scope="module")
+def bucket(tmp_path_factory):
+    with buckets.s3_server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def container(tmp_path_factory):
+    with buckets.azurite(tmp_path_factory.mktemp("azurite")) as environ:
+        yield environ
+
+
+@pytest.fixture(params=ADDRESSES)
+def store(request, tmp_path):
+    if request.param == "folder":
+        return open_store(f"{tmp_path.as_uri()}/a%20b")
+    if request.param == "container":
+        os.environ.update(request.getfixturevalue("container"))
+        return open_store(f"az://{buckets.BUCKET}/{tmp_path.name}/prefix")
+    server = request.getfixturevalue("bucket")
+    os.environ.update(server.environ())  # each test has an environment of its own
+    return open_store(f"s3://{buckets.BUCKET}/{tmp_path.name}/prefix")
+
+
+def content(store, name: str) -> bytes:
+    return b"".join(store.read(name))
+
+
+@pytest.mark.slow
+def test_create_is_exclusive_and_idempotent(store):
+    store.create("chain/one", b"first")
+    store.create("chain/one", b"first")
+    with pytest.raises(ExistsError):
+        store.create("chain/one", b"second")
+    assert content(store, "chain/one") == b"first"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_restores_encrypted_multipart_snapshot(store, tmp_path):
+    with using_keys(Key(tmp_path / "key")), start_server(tmp_path / "live", *SETTINGS) as server:
+        server.call("SET", "large", os.urandom(9 << 20))
+        with archiving(server, open_store(str(store))) as archiver:
+            archiver.next(Followed)
+            server.call("SET", "key", 1)
+            wait_until_stored(server)
+        with restored(store, "latest", tmp_path / "latest") as again:
+            assert digest(again) == digest(server)
+    plain = [name for name, size in store.objects() if size and content(store, name)[:4] != b"age-"]
+    assert plain == [layout.MARKER]
+
+
+def test_one_concurrent_create_wins(store):
+    together, won = threading.Barrier(8), []
+
+    def create(number: int) -> None:
+        together.wait()
+        try:
+            store.create("raced", b"%d" % number)
+            won.append(b"%d" % number)
+        except ExistsError:
+            pass
+
+    threads = [threading.Thread(target=create, args=(number,)) for number in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert won == [content(store, "raced")]
+
+
+@pytest.mark.slow
+def test_detects_store_that_overwrites_on_create(store, tmp_path):
+    class Replacing(FolderStore):
+        def create(self, name: str, content: bytes) -> None:
+            self.upload(name, (content,))
+
+    assert is_guarded(store)
+    assert not is_guarded(Replacing(str(tmp_path / "replacing")))
+    assert contract.breach(store) == ""
+    assert "it replaced" in contract.breach(Replacing(str(tmp_path / "replacing")))
+    assert store.objects() == []
+
+
+@pytest.mark.slow
+def test_large_object_round_trips(store):
+    parts = [bytes([number]) * 3_000_001 for number in range(10)]
+    store.upload("chain/large", iter(parts))
+    assert content(store, "chain/large") == b"".join(parts)
+    store.upload("chain/large", iter([b"replaced"]))
+    assert content(store, "chain/large") == b"replaced"
+
+
+@pytest.mark.slow
+def test_an_upload_that_fails_leaves_nothing(store):
+    def broken():
+        yield b"x" * 20_000_000
+        raise ConnectionResetError("the server is gone")
+
+    with pytest.raises((ArchiveError, ConnectionResetError)):
+        store.upload("chain/broken", broken())
+    assert store.objects() == []
+
+
+def test_lists_objects_in_order_under_any_prefix(store):
+    assert store.objects() == []
+    for name in ("b/2", "b/1", "ba/1", "a", "b/10"):
+        store.create(name, b"abc")
+    assert store.objects() == [("a", 3), ("b/1", 3), ("b/10", 3), ("b/2", 3), ("ba/1", 3)]
+    assert store.objects("b/1") == [("b/1", 3), ("b/10", 3)]
+    assert store.objects("c") == []
+
+
+def test_missing_object_is_reported_and_can_be_deleted(store):
+    with pytest.raises(ArchiveError) as caught:
+        content(store, "gone")
+    assert caught.value.code == "archive.damaged"
+    store.create("a/b", b"")
+    assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
+    assert content(store, "a/b") == b""
+    store.remove("a/b")
+    store.remove("a/b")
+    assert store.objects() == []
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["", "/", "key:secret@bucket/a", "s3:/bucket", "redis://host",
+     "file:relative", "file://host/a", "file:///", "s3://", "gs://", "s3://a b/c", "az://a:1/b",
+     "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
+)  # fmt: skip
+def test_rejects_invalid_store_address(address):
+    with pytest.raises(UsageError) as caught:
+        open_store(address)
+    assert caught.value.code == "usage.store"
+    assert "secret" not in str(caught.value.why)
+
+
+@pytest.mark.tier("s3")
+@pytest.mark.parametrize(
+    ("place", "environ", "why"),
+    [
+        ("s3://missing/a", {}, "NoSuchBucket"),
+        ("s3://jobs/a", {"AWS_SECRET_ACCESS_KEY": "wrong"}, "the credentials are refused"),
+        ("s3://jobs/a", {"AWS_ACCESS_KEY_ID": "nobody"}, "the credentials are refused"),
+    ],
+)
+def test_explains_unusable_bucket(place, environ, why, bucket):
+    os.environ.update(bucket.environ(**environ))
+    with pytest.raises(ArchiveError) as caught:
+        open_store(place).create("a", b"")
+    assert caught.value.code == "archive.store"
+    assert why in caught.value.why
+
+
+@pytest.mark.tier("azurite")
+@pytest.mark.parametrize(
+    ("place", "key", "why"),
+    [("az://missing/a", None, "ContainerNotFound"), ("az://jobs/a", "d3Jvbmc=", "are refused")],
+)
+def test_explains_unusable_container(place, key, why, container):
+    (connection,) = container.values()
+    fields = dict(field.split("=", 1) for field in connection.split(";") if field)
+    os.environ["AZURE_STORAGE_ACCOUNT"] = fields["AccountName"]
+    os.environ["AZURE_STORAGE_KEY"] = key or fields["AccountKey"]
+    os.environ["AZURE_STORAGE_ENDPOINT"] = fields["BlobEndpoint"]
+    store = open_store(place)
+    for use in (lambda: store.create("a", b""), lambda: content(store, "a"), store.objects):
+        with pytest.raises(ArchiveError) as caught:
+            use()
+        assert caught.value.code == "archive.store"
+        assert why in caught.value.why
+
+
+@pytest.mark.tier("s3")
+def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
+    # MinIO stands in for it: it speaks the same XML, but ignores x-goog-if-generation-match.
+    curl = tiers.program("curl")
+    everybody = {
+        "Effect": "Allow", "Principal": "*", "Action": "s3:*",
+        "Resource": ["arn:aws:s3:::open", "arn:aws:s3:::open/*"],
+    }  # fmt: skip
+    policy = json.dumps({"Version": "2012-10-17", "Statement": [everybody]})
+    bucket.request(curl, "PUT", "open")
+    bucket.request(curl, "PUT", "open?policy=", "--data-binary", policy)
+    account = {
+        "gcs_base_url": bucket.environ()["AWS_ENDPOINT_URL"], "disable_oauth": True,
+        "client_email": "", "private_key": "", "private_key_id": "",
+    }  # fmt: skip
+    os.environ.update(GOOGLE_SERVICE_ACCOUNT_KEY=json.dumps(account), GOOGLE_ALLOW_HTTP="true")
+    os.environ.update(GCE_METADATA_HOST="127.0.0.1:1", GCE_METADATA_IP="127.0.0.1:1")
+    store = open_store("gs://open/prefix")
+    with pytest.raises(ArchiveError) as caught:
+        store.create("data", b"jobs")
+    assert "in a trial, it replaced an object" in caught.value.why
+    assert store.objects() == []
+
+
+@pytest.mark.slow
+@pytest.mark.tier("s3")
+@pytest.mark.tier("embedded")
+def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
+    curl = tiers.program("curl")
+    rule = (
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
+        "<DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention>"
+        "</Rule></ObjectLockConfiguration>"
+    )
+    bucket.request(curl, "PUT", "locked", "--header", "x-amz-bucket-object-lock-enabled: true")
+    bucket.request(curl, "PUT", "locked?object-lock=", "--data-binary", rule)
+    os.environ.update(bucket.environ())
+    store = open_store("s3://locked/prefix")
+    assert contract.breach(store) == ""
+    assert [is_guarded(store), is_guarded(store)] == [True, True]
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+    names = [name for name, _size in store.objects()]
+    checksums = ("--head", "--header", "x-amz-checksum-mode: ENABLED")
+    for name in names:
+        headers = bucket.request(curl, "HEAD", f"locked/prefix/{name}", *checksums).lower()
+        assert "x-amz-checksum-sha256" in headers
+        assert "x-amz-object-lock-mode: compliance" in headers
+        store.remove(name)
+    assert store.objects() == []
+    versions = bucket.request(curl, "GET", "locked?versions=")
+    assert all(f"<Version><Key>prefix/{name}</Key>" in versions for name in names)
+
+
+def test_a_plain_path_is_a_folder(tmp_path):
+    with contextlib.chdir(tmp_path):
+        for path in ("a #b", "./a #b/", str(tmp_path / "a #b")):
+            assert str(open_store(path)) == (tmp_path / "a #b").as_uri()
+
+
+def test_explains_unusable_folder(tmp_path):
+    (tmp_path / "file").write_text("")
+    store = open_store((tmp_path / "file").as_uri())
+    for use in (lambda: store.create("a", b""), store.objects):
+        with pytest.raises(ArchiveError) as caught:
+            use()
+        assert caught.value.code == "archive.store"
+
+
+def _lose_the_first(names):
+    """As a rule of the bucket does, which removes what is old."""
+    return [name for name in names if name == layout.MARKER or name.endswith(layout.BEGUN)]
+
+
+def _lose_all_but_one(names):
+    return names[:-1]
+
+
+def _lose_the_snapshot(names):
+    return [name for name in names if ".rdb" in name]
+
+
+def _lose_a_segment(names):
+    return [name for name in names if name.endswith(layout.SEGMENT)][:1]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize(
+    "lose", [_lose_the_first, _lose_all_but_one, _lose_the_snapshot, _lose_a_segment]
+)
+def test_missing_required_object_triggers_a_new_snapshot(lose, store, tmp_path):
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store, watch=0.1) as archiver:
+        archiver.next(Followed)
+        for number in range(3):
+            server.call("SET", "key", number)
+            wait_until_stored(server)
+        for name in lose([name for name, _size in store.objects()]):
+            store.remove(name)
+        assert "is missing" in archiver.next(Interrupted).what
+        assert archiver.next(Followed).anew
+        archiver.next(Recovered)
+        server.call("SET", "last", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("left", [None, b"", b'{"format'])
+def test_restores_everything_without_the_first_object(left, tmp_path):
+    store = open_store((tmp_path / "archive").as_uri())
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, store) as archiver:
+        archiver.next(Followed)
+        server.call("SET", "key", 1)
+        wait_until_stored(server)
+        expected = digest(server)
+    store.remove(layout.MARKER)
+    if left is not None:
+        store.create(layout.MARKER, left)
+    with restored(store, "latest", tmp_path / "latest") as again:
+        assert digest(again) == expected

@@ -1,0 +1,101 @@
+"""The replication stream: what is whole, what changes data, and which database is selected."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.archive.stream import wire
+from sturdis.data.archive.stream.wire import Pending, StreamError
+from sturdis.model.aof.scan import scan
+from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, pieces
+
+pytestmark = pytest.mark.pure
+
+SET = command(b"SET", b"k", b"v")
+PING = command(b"PING")
+GETACK = command(b"REPLCONF", b"GETACK", b"*")
+SELECT = st.integers(0, 20).map(wire.select)
+UNITS = st.lists(st.one_of(COMMANDS, TRANSACTIONS, SELECT, st.just(PING)), max_size=8)
+CUTS = st.lists(st.integers(0, 10_000), max_size=6)
+
+
+def fed(*chunks: bytes, db: int = 0) -> Pending:
+    pending = Pending(100, db)
+    for chunk in chunks:
+        pending.feed(chunk)
+    return pending
+
+
+@pytest.mark.slow
+@given(UNITS, CUTS, st.integers(0, 10_000))
+def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
+    whole = b"".join(units)[:end]
+    pending = fed(*pieces(whole, cuts))
+    safe = scan([whole]).safe_end
+    assert pending.end == 100 + safe
+    assert pending.take() == whole[:safe]
+    assert len(pending) == len(whole) - safe
+
+
+@pytest.mark.slow
+@given(UNITS, CUTS)
+def test_taking_between_chunks_loses_nothing(units, cuts):
+    whole, pending, taken = b"".join(units), Pending(0, 0), b""
+    for piece in pieces(whole, cuts):
+        pending.feed(piece)
+        taken += pending.take()
+    assert (taken, pending.start) == (whole, len(whole))
+
+
+@pytest.mark.parametrize(
+    ("chunk", "has_data"),
+    [
+        (b"", False),
+        (PING + GETACK + wire.select(3) + command(b"publish", b"c", b"m"), False),
+        (MULTI + PING + EXEC, False),
+        (SET + PING, True),
+        (MULTI + SET + EXEC, True),
+        (MULTI + SET, False),
+        (SET[:-1], False),
+    ],
+)
+def test_commands_without_changes_create_no_segment(chunk, has_data):
+    assert fed(chunk).has_data is has_data
+
+
+def test_ack_request_is_pending_until_the_next_write():
+    assert fed(SET + GETACK).is_awaited
+    assert not fed(SET + GETACK + SET).is_awaited
+
+
+def test_segment_records_its_first_and_last_database():
+    pending = fed(SET + wire.select(12) + SET, MULTI + wire.select(7), db=5)
+    assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
+    pending.take()
+    pending.feed(SET + EXEC)
+    assert (pending.first_db, pending.db) == (12, 7)
+
+
+@pytest.mark.parametrize("wrong", [b"x", b"*0\r\n", b"*1\r\n+OK\r\n", SET + b"\n"])
+def test_rejects_malformed_commands(wrong):
+    with pytest.raises(StreamError):
+        fed(wrong)
+
+
+@pytest.mark.slow
+@given(UNITS)
+def test_every_command_is_read_with_its_unit_and_database(units):
+    body = wire.select(3) + b"".join(units)
+    found = list(wire.commands(body))
+    assert b"".join(command(*one.words) for one in found) == body
+    assert {one.start for one in found} <= {
+        len(wire.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
+    } | {0}
+
+
+def test_finds_last_flush_and_ignores_its_name_in_values():
+    flush = command(b"flushall", b"ASYNC")
+    named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
+    assert wire.last_flush(SET + named) is None
+    assert wire.last_flush(SET + flush + named) == len(SET)
+    assert wire.last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)

@@ -1,0 +1,284 @@
+"""`sturdis copy`: what it leaves out, what it leaves behind, and what it refuses."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import threading
+from pathlib import Path
+
+import platformdirs
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.data.copy.folder import CopyFolder
+from sturdis.data.copy.server import CopySource
+from sturdis.errors import DataError, TargetError
+from sturdis.model import address
+from sturdis.model.aof import copying
+from sturdis.model.aof.copying import AofLocation
+from sturdis.model.aof.manifest import Manifest
+from sturdis.model.servers import Server as Program
+from tests.support.append_only import MULTI, command
+from tests.support.copying import AOF, copy, keeps_history, url
+from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
+from tests.support.servers import Server, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+TWO_WRITES = "redis.call('set', KEYS[1], 'v'); redis.call('incr', 'count')"
+
+
+@contextlib.contextmanager
+def writing(target: str):
+    """Write two keys at a time until the block ends; gives how many pairs were acknowledged."""
+    acknowledged, over = [0], threading.Event()
+
+    def write() -> None:
+        with Link(address.parse(target)) as link:
+            while not over.is_set():
+                link.call("EVAL", TWO_WRITES, 1, f"k{acknowledged[0]}")
+                acknowledged[0] += 1
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        wait_until(lambda: acknowledged[0] > 100, "100 writes")
+        yield lambda: acknowledged[0]
+    finally:
+        over.set()
+        writer.join()
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_copy_under_load_has_all_acknowledged_writes(server, tmp_path):
+    with running("--data", str(tmp_path / "data"), "--server", server) as up:
+        with writing(up.url) as acknowledged:
+            before = acknowledged()
+            answer = copy(up.url, tmp_path / "copy")
+            assert answer.returncode == 0, answer
+            after = acknowledged()
+        assert after > before
+        assert up.cli("config", "get", "aof-disable-auto-gc").endswith("no")
+    with running("--data", str(tmp_path / "copy")) as copied:
+        count = int(copied.cli("get", "count"))
+        assert before <= count <= after + 1
+        assert int(copied.cli("dbsize")) == count + 1, "each pair of writes is there as a whole"
+        assert copied.ready["server"] == up.ready["server"]
+        assert "mended" not in {event["event"] for event in copied.before}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", SERVERS)
+def test_copy_of_idle_server_has_the_same_digest(program, tmp_path):
+    with start_server(tmp_path / "data", *AOF, server=program) as server:
+        for number in range(100):
+            server.call("HSET", f"h{number % 7}", f"f{number}", "v" * number)
+        server.call("EVAL", TWO_WRITES, 1, "k")
+        answer = copy(url(server), tmp_path / "copy")
+        digest = server.call("DEBUG", "DIGEST")
+    told = json.loads(answer.stdout)
+    assert told["left_out"] == 0
+    assert sorted(told["files"]) == sorted(
+        path.name for path in (tmp_path / "copy/appendonlydir").iterdir()
+    )
+    with start_server(tmp_path / "copy", *AOF, server=program) as server:
+        assert server.call("DEBUG", "DIGEST") == digest
+
+
+@contextlib.contextmanager
+def slow_rewrite(folder: Path):
+    """Run a server whose rewrites do not end, and a copy that waits for one."""
+    with start_server(folder / "data", *AOF) as server:
+        for number in range(10):
+            server.call("SET", f"k{number}", "v")
+        server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000)
+        arguments = ("copy", str(folder / "copy"), "--target", url(server))
+        with subprocess.Popen([*STURDIS, *arguments], stderr=subprocess.PIPE) as process:
+            try:
+                wait_until(
+                    lambda: server.info("persistence")["aof_rewrite_in_progress"] == "1", "rewrite"
+                )
+                yield server, process
+            finally:
+                process.kill()
+                process.communicate()
+
+
+def end_rewrite(server: Server) -> None:
+    """Kill the process that rewrites."""
+    children = f"/proc/{server.process.pid}/task/{server.process.pid}/children"
+    for child in Path(children).read_text().split():
+        os.kill(int(child), signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_interrupted_copy_cleans_up_and_restores_the_setting(number, tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        assert keeps_history(server) == "yes"
+        process.send_signal(number)
+        assert process.wait() == 130
+        assert keeps_history(server) == "no"
+        assert [path.name for path in tmp_path.iterdir()] == ["data"]
+
+
+@pytest.mark.slow
+def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        process.kill()
+        process.wait()
+        assert keeps_history(server) == "yes"
+        answer = sturdis("up", "--data", str(tmp_path / "copy"))
+        assert (answer.returncode, error_code(answer)) == (11, "data.foreign"), "it looks like none"
+        server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
+        end_rewrite(server)
+        assert copy(url(server), tmp_path / "copy").returncode == 0
+        assert keeps_history(server) == "no"
+        assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
+        names = {path.name for path in (tmp_path / "copy").iterdir()}
+        assert names == {"appendonlydir", "server.json"}
+
+
+@pytest.mark.tier("mounts")
+def test_copies_into_the_root_of_a_volume(tmp_path):
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    script = """
+        mount -t tmpfs tmpfs "$1" && mkdir "$1/lost+found" && shift && "$@" && ls "$0"
+    """
+    with start_server(tmp_path / "data", *AOF) as server:
+        command = [*STURDIS, "copy", str(volume), "--target", url(server)]
+        mounted = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, str(volume)]
+        answer = subprocess.run(
+            [*mounted, str(volume), *command], capture_output=True, text=True, check=True
+        )
+    assert answer.stdout.split()[-3:] == ["appendonlydir", "lost+found", "server.json"]
+
+
+def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
+    with start_server(tmp_path / "data", *AOF, "--aof-disable-auto-gc", "yes") as server:
+        assert copy(url(server), tmp_path / "copy").returncode == 0
+        assert keeps_history(server) == "yes"
+
+
+@pytest.mark.slow
+def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+        assert (answer.returncode, error_code(answer)) == (11, "data.locked")
+        assert (tmp_path / "copy/.copying/appendonlydir").is_dir(), "the first goes on"
+        assert process.poll() is None
+
+
+@pytest.mark.slow
+def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        answer = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
+        assert (answer.returncode, error_code(answer)) == (11, "data.locked")
+        assert keeps_history(server) == "yes", "the first goes on"
+        assert process.poll() is None
+        assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
+
+
+def test_reports_server_exit_during_copy_and_cleans_up(tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        server.process.kill()
+        assert process.wait() == 13
+        assert {path.name for path in tmp_path.iterdir()} == {"data"}
+        assert list((platformdirs.user_state_path("sturdis") / "copying").iterdir()) == []
+
+
+def test_reports_failed_rewrite(tmp_path):
+    with slow_rewrite(tmp_path) as (server, process):
+        end_rewrite(server)
+        assert process.wait() == 13
+        assert process.stderr is not None
+        assert b"error[target.rewrite_failed]" in process.stderr.read()
+        assert keeps_history(server) == "no"
+
+
+def test_concurrent_rewrite_loses_nothing(tmp_path):
+    with start_server(tmp_path / "data", *AOF) as server:
+        server.call("SET", "k", "v")
+        rewriting = CopySource(address.parse(url(server)))
+        files = CopyFolder(tmp_path / "copy")
+        origin = rewriting.origin()
+        with files.unfinished(), rewriting.keeping_history():
+            manifest = files.manifest(origin)
+            rewriting.rewrite(lambda _step: None)
+            assert files.manifest(origin).loaded != manifest.loaded
+            left_out = files.copy(origin, manifest, lambda _step: None)
+            copying.require_kept(manifest, files.manifest(origin))
+            files.finish(origin, manifest, left_out)
+        wait_until(
+            lambda: {one.name for one in files.manifest(origin).entries}.isdisjoint(
+                {one.name for one in manifest.entries}
+            ),
+            "the files that were replaced go",
+        )
+    with start_server(tmp_path / "copy", *AOF) as server:
+        assert server.call("GET", "k") == b"v"
+
+
+def of(data: Path) -> AofLocation:
+    program = Program("valkey", (9, 1, 2), "/nowhere")
+    return AofLocation(
+        "redis://somewhere", f"{data}/appendonlydir", "appendonly.aof.manifest", program
+    )
+
+
+@pytest.fixture
+def data(tmp_path):
+    with start_server(tmp_path / "data", *AOF) as server:
+        server.call("SET", "k", "v")
+    return tmp_path / "data"
+
+
+INCREMENT = "appendonlydir/appendonly.aof.1.incr.aof"
+
+
+def copied_by_hand(data: Path) -> copying.Copied:
+    files = CopyFolder(data.parent / "copy")
+    with files.unfinished():
+        manifest = files.manifest(of(data))
+        left_out = files.copy(of(data), manifest, lambda _step: None)
+        return files.finish(of(data), manifest, left_out)
+
+
+def test_omits_a_partial_write(data):
+    whole = (data / INCREMENT).read_bytes()
+    torn = MULTI + command(b"SET", b"x", b"y" * (2 << 20))
+    (data / INCREMENT).write_bytes(whole + torn)
+    copied = copied_by_hand(data)
+    assert (copied.left_out, copied.server) == (len(torn), "valkey 9.1.2")
+    assert (data.parent / "copy" / INCREMENT).read_bytes() == whole
+    with running("--data", copied.folder, "--server", "embedded") as up:
+        assert up.cli("get", "k") == "v"
+
+
+@pytest.mark.parametrize(
+    ("name", "right"), [(INCREMENT, b"*3"), ("appendonlydir/appendonly.aof.1.base.rdb", b"ctime")]
+)
+def test_damage_is_not_copied(name, right, data):
+    before, _right, behind = (data / name).read_bytes().rpartition(right)
+    (data / name).write_bytes(before + b"x" * len(right) + behind)
+    with pytest.raises(DataError) as refused:
+        copied_by_hand(data)
+    assert refused.value.code == "data.corrupt"
+    assert {path.name for path in data.parent.iterdir()} == {"data"}
+
+
+def test_detects_files_of_another_server_at_the_same_path(data):
+    manifest = CopyFolder(data.parent / "copy").manifest(of(data))
+    with pytest.raises(TargetError) as refused:
+        copying.require_rewritten(of(data), manifest, manifest)
+    assert refused.value.code == "target.files_elsewhere"
+
+
+def test_reports_files_deleted_during_the_copy(data):
+    manifest = CopyFolder(data.parent / "copy").manifest(of(data))
+    with pytest.raises(DataError) as refused:
+        copying.require_kept(manifest, Manifest(manifest.entries[1:]))
+    assert refused.value.code == "data.changed"

@@ -1,0 +1,234 @@
+"""Data that the other server cannot hold is found before a move, or its way back, begins."""
+
+import itertools
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate.server import NOTE_KEY
+from sturdis.model.address import Address
+from tests import matrix
+from tests.support import dragonfly
+from tests.support.moves import AT_ONCE, migrate, two_servers, url
+from tests.support.running import error_code, sturdis, type_line
+from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+REDIS_62, REDIS_70, REDIS_74, REDIS_88 = (
+    matrix.BY_NAME[f"redis-{line}"] for line in ("6.2", "7.0", "7.4", "8.8")
+)
+EXPIRY_MS = 4_102_444_800_000
+STREAMS = (
+    ("XADD", "events", "1-0", "a", "b"),
+    ("XADD", "events", "2-0", "a", "b"),
+    ("XGROUP", "CREATE", "events", "audit", "0"),
+    ("XREADGROUP", "GROUP", "audit", "reader", "COUNT", 1, "STREAMS", "events", ">"),
+    ("XGROUP", "CREATE", "unused", "audit", "$", "MKSTREAM"),
+)
+EXPIRING_FIELD = (("HSET", "h", "a", 1, "b", 2), ("HPEXPIREAT", "h", EXPIRY_MS, "FIELDS", 1, "a"))
+
+
+def has_streams(server):
+    pending = server.call("XPENDING", "events", "audit")
+    return (pending, server.call("XADD", "unused", "0-1", "a", "b")) == (
+        (1, b"1-0", b"1-0", ((b"reader", b"1"),)),
+        b"0-1",
+    )
+
+
+def advised(answer):
+    """Type the first command that an error advises."""
+    command = answer.stderr[answer.stderr.rindex("do:") :].partition("sturdis ")[2]
+    type_line(f"sturdis {command.splitlines()[0]} --yes")
+
+
+@pytest.mark.tier(REDIS_74.tier)
+def test_expiring_fields_are_copied_to_valkey_without_a_full_sync(tmp_path):
+    with two_servers(tmp_path, REDIS_74.server) as (old, new):
+        old.call_all(EXPIRING_FIELD)
+        assert "cannot load the expiring hash fields" in migrate(old, new, "--forward").stderr
+        assert json.loads(migrate(old, new, "--json").stdout)["copies"]
+        assert new.call("HPEXPIRETIME", "h", "FIELDS", 2, "a", "b") == (EXPIRY_MS, -1)
+        assert old.info("stats")["sync_full"] == "0"
+
+
+@pytest.mark.tier(REDIS_74.tier)
+def test_a_hash_whose_last_expiry_has_passed_is_still_copied(tmp_path):
+    with two_servers(tmp_path, REDIS_74.server) as (old, new):
+        old.call_all([("HSET", "h", "a", 1, "b", 2), ("HPEXPIRE", "h", 1, "FIELDS", 1, "a")])
+        wait_until(lambda: "subexpiry=0" in old.info("keyspace")["db0"], "the field has expired")
+        assert json.loads(migrate(old, new, "--json").stdout)["copies"]
+        assert new.call("HGETALL", "h") == (b"b", b"2")
+
+
+@pytest.mark.slow
+@pytest.mark.tier(REDIS_88.tier)
+def test_lists_all_incompatible_data_at_once(tmp_path):
+    with (
+        start_server(tmp_path / "old", server=REDIS_88.server) as old,
+        start_server(tmp_path / "new", "--databases", "2", "--rename-command", "CONFIG", "") as new,
+    ):
+        old.call_all([("ARSET", "a", 0, "x"), ("SELECT", 5), ("VADD", "v", "VALUES", 1, 1, "e")])
+        refused = migrate(old, new)
+        assert error_code(refused) == "migrate.not_suited"
+        for words in ("type array (1, such as a)", "lacks the module vectorset", "database 5"):
+            assert words in refused.stderr
+        assert (old.call("EXISTS", NOTE_KEY), new.call("DBSIZE")) == (0, 0)
+        old.call_all([("FLUSHALL",), ("XADD", "s", "IDMP", "producer", "one", "*", "a", "b")])
+        assert "idempotency records" in migrate(old, new).stderr
+        assert new.call("XLEN", "s") == 1
+
+
+@pytest.mark.tier(REDIS_62.tier)
+def test_a_managed_redis_62_is_copied_with_its_consumer_groups(tmp_path):
+    denied = ("CONFIG", "REPLICAOF", "SLAVEOF", "SYNC", "PSYNC", "MODULE")
+    hidden = [word for name in denied for word in ("--rename-command", name, f"hidden-{name}")]
+    with (
+        start_server(tmp_path / "old", *hidden, server=REDIS_62.server) as old,
+        start_server(tmp_path / "new") as new,
+    ):
+        old.call_all(STREAMS)
+        assert "add --copy" in migrate(old, new).stderr
+        assert "cannot refuse writes" in migrate(old, new, "--copy").stdout
+        assert has_streams(new)
+
+
+@pytest.mark.tier(REDIS_70.tier)
+@pytest.mark.tier(REDIS_88.tier)
+@pytest.mark.slow
+class TestTheWayBackToAnOlderRelease:
+    @pytest.fixture
+    def moved(self, tmp_path):
+        with two_servers(tmp_path, REDIS_70.server, REDIS_88.server) as (old, new):
+            old.call_all([("HSET", "h", "a", 1), ("ZADD", "z", "0.1", "a"), *STREAMS])
+            assert "once clients use commands that redis 7.0" in migrate(old, new).stderr
+            yield old, new
+
+    def test_replicates_what_both_know(self, moved):
+        old, new = moved
+        new.call_all([("HSET", "h", "b", 2), ("HGETDEL", "h", "FIELDS", 1, "a")])
+        back = migrate(old, new, "--abort")
+        assert back.returncode == 0, back.stderr
+        assert old.call("HGETALL", "h") == (b"b", b"2")
+
+    def test_is_refused_for_data_that_it_cannot_hold_and_then_copies(self, moved):
+        old, new = moved
+        new.call("HSETEX", "h", "EX", 9000, "FIELDS", 1, "token", "v")
+        for options in ((), ("--copy",)):
+            assert "such as h, expire" in migrate(old, new, "--abort", *options).stderr
+        new.call("HPERSIST", "h", "FIELDS", 1, "token")
+        refused = migrate(old, new, "--abort")
+        assert "clients have used HPERSIST, HSETEX" in refused.stderr
+        assert old.call("HGETALL", "h") == (b"a", b"1")
+        advised(refused)
+        assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
+
+    def test_fails_for_a_write_that_the_preflight_could_not_see(self, moved):
+        old, new = moved
+        new.call_all([("HSETEX", "h", "FIELDS", 1, "token", "v"), ("CONFIG", "RESETSTAT")])
+        assert "has dropped writes" in migrate(old, new, "--abort").stderr
+        assert error_code(migrate(old, new, "--abort")) == "migrate.not_empty"
+        assert new.call("HSET", "h", "later", 1) == 1
+
+    def test_fails_for_a_value_that_differs(self, moved):
+        old, new = moved
+        with ThreadPoolExecutor() as background:
+            with Link(Address(LOOPBACK, new.port)) as client:
+                client.call("HSETEX", "h", "FIELDS", 1, "token", "v")
+                new.call("CONFIG", "RESETSTAT")
+                back = background.submit(migrate, old, new, "--abort")
+                wait_until(lambda: old.info("stats")["unexpected_error_replies"] != "0", "a drop")
+                old.call("CONFIG", "RESETSTAT")
+            assert "the key h in database 0 has different" in back.result(PATIENCE).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "queue", "refusal"),
+    [
+        (dragonfly.PLAIN, "{mails}", "or with --cluster_mode=emulated"),
+        (dragonfly.EMULATED, "mails", "not enough for bull:mails"),
+        (dragonfly.EMULATED, "{mails}", ""),
+    ],
+)
+def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
+    mode, queue, refusal, tmp_path
+):
+    with (
+        start_server(tmp_path / "old", *AT_ONCE) as old,
+        dragonfly.with_backend(tmp_path / "new", mode) as (address, new),
+    ):
+        old.call("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0")
+        ended = sturdis("migrate", "--from", url(old), "--to", address, "--yes")
+        keys = sorted(new.call("KEYS", "*"))
+        if refusal:
+            assert "error[migrate.not_suited]" in ended.stderr
+            assert refusal in " ".join(ended.stderr.split())
+            assert (keys, old.call("DBSIZE"), old.call("SET", "later", 1)) == ([], 1, b"OK")
+        else:
+            assert ended.returncode == 0, ended.stderr
+            assert keys == [b"bull:{mails}:meta", NOTE_KEY.encode()]
+
+
+def await_polls(server, count):
+    """Wait until others have sent INFO to a server so many more times."""
+    own_calls = itertools.count()
+
+    def polls():
+        calls = re.match(r"calls=(\d+)", server.info("commandstats")["cmdstat_info"])[1]
+        return int(calls) - next(own_calls)
+
+    enough = polls() + count
+    wait_until(lambda: polls() >= enough, "it is polled")
+
+
+@pytest.mark.slow
+class TestDragonflyByItsStandIn:
+    @pytest.fixture
+    def servers(self, tmp_path):
+        with (
+            start_server(tmp_path / "old", *AT_ONCE, "--appendonly", "yes") as old,
+            dragonfly.with_backend(tmp_path / "new", dragonfly.UNDECLARED) as (address, new),
+        ):
+            old.call_all(STREAMS)
+
+            def move(*options):
+                return sturdis("migrate", "--from", url(old), "--to", address, "--yes", *options)
+
+            yield old, new, move
+
+    def test_keys_are_copied_there_and_back(self, servers):
+        old, new, move = servers
+        old.call_all(EXPIRING_FIELD)
+        there = move()
+        assert there.returncode == 0, there.stderr
+        assert "Dragonfly has no append-only file" in there.stderr
+        new.call("SET", "since", 1)
+        advised(move("--abort"))
+        expiry, lasting = old.call("HPEXPIRETIME", "h", "FIELDS", 2, "a", "b")
+        assert (expiry, lasting) == (pytest.approx(EXPIRY_MS, abs=PATIENCE * 1000), -1)
+        assert old.call("GET", "since") == b"1"
+        assert has_streams(old)
+
+    def test_functions_are_refused(self, servers):
+        old, _new, move = servers
+        library = "#!lua name=mails\nredis.register_function('f', function() return 1 end)"
+        old.call("FUNCTION", "LOAD", library)
+        assert "has functions (mails), and dragonfly" in move().stderr
+
+    def test_a_promotion_by_its_operator_is_no_success(self, servers):
+        old, new, move = servers
+        old.call("CONFIG", "SET", "repl-diskless-sync-delay", 600)
+        with ThreadPoolExecutor() as background:
+            moving = background.submit(move)
+            wait_until(lambda: old.info("replication")["connected_slaves"] == "1", "it follows")
+            # If it is promoted before `migrate` polls it, it is simply told to follow again.
+            await_polls(new, 10)
+            new.call("REPLICAOF", "NO", "ONE")
+            assert "no longer replicates" in moving.result(PATIENCE).stderr
+        assert move("--copy").returncode == 0
+        assert has_streams(new)

@@ -1,0 +1,101 @@
+"""The Service of clients in a cluster is led to another server, and back to exactly what it was."""
+
+import copy
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.migrate import services
+from sturdis.data.migrate.services import CLOSED
+from sturdis.errors import ClusterError, FormatError, UsageError
+from sturdis.model.manifests import POD, SERVICE, Ref
+
+pytestmark = pytest.mark.pure
+
+WORDS = st.sampled_from(("app", "release", "redis", "queue", "master"))
+LABELS = st.dictionaries(WORDS, WORDS, min_size=1)
+TARGETS = st.none() | WORDS | st.integers(1, 65535)
+REF = Ref(SERVICE, "queue", "shop")
+
+
+@st.composite
+def made(draw: st.DrawFn) -> dict[str, Any]:
+    """Give a Service with port 6379, and perhaps others."""
+    ports = [{"port": 6379}, *({"port": port} for port in draw(st.sets(st.integers(1, 999))))]
+    for port in ports:
+        if (target := draw(TARGETS)) is not None:
+            port["targetPort"] = target  # type: ignore[assignment]  # or a name
+    spec = {"selector": draw(LABELS), "ports": draw(st.permutations(ports))}
+    return {"metadata": {"name": "queue", "namespace": "shop", "uid": "1"}, "spec": spec}
+
+
+def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, Any]:
+    """Merge a change into a Service as the API server does (RFC 7396)."""
+    found = copy.deepcopy(service)
+    if change is not None:
+        selector = found["spec"]["selector"] | change["spec"]["selector"]
+        kept = {key: value for key, value in selector.items() if value is not None}
+        found["spec"] |= {"selector": kept, "ports": change["spec"]["ports"]}
+    return found
+
+
+@pytest.mark.slow
+@given(made(), LABELS, st.sampled_from(("redis", CLOSED)))
+def test_service_is_redirected_and_restored(service, labels, target):
+    before = services.former(service, None)
+    pod = {"metadata": {"labels": {services.POD_NAME: "queue-0"}}, "spec": {"containers": []}}
+    keeper = services.keeper(REF, before, pod, 6379)
+    wanted = services.led_to(before, labels, 6379, target)
+    led = merged(service, services.change(service, wanted))
+    assert led["spec"]["selector"] == labels
+    assert {one["targetPort"] for one in led["spec"]["ports"] if one["port"] == 6379} == {target}
+    assert services.change(led, wanted) is None
+    noted = services.former(led, keeper)  # by the next run
+    assert merged(led, services.change(led, noted)) == service
+
+
+@pytest.mark.parametrize(
+    ("host", "namespace"),
+    [("queue", "here"), ("queue.shop", "shop"), ("queue.shop.svc.cluster.local", "shop")],
+)
+def test_parses_service_from_host_name(host, namespace):
+    assert services.ref_of_host(host, "here") == Ref(SERVICE, "queue", namespace)
+
+
+def test_another_host_is_refused():
+    with pytest.raises(UsageError):
+        services.ref_of_host("redis.example.com", "here")
+
+
+@pytest.mark.parametrize(
+    ("service", "new", "why"),
+    [
+        ({"selector": {"app": "queue"}}, "other", "leads only to pods there"),
+        ({}, "shop", "it has no selector"),
+        ({"selector": {"app": "queue"}, "clusterIP": "None"}, "shop", "it is headless"),
+    ],
+)
+def test_rejects_service_that_cannot_be_redirected(service, new, why):
+    found = {"metadata": {"name": "queue"}, "spec": service}
+    with pytest.raises(ClusterError) as refused:
+        services.refuse_unmovable(found, REF, Ref(POD, "redis-0", new))
+    assert why in refused.value.why
+
+
+def test_annotation_is_versioned_and_newer_is_rejected():
+    before = services.Former({"app": "queue"}, [{"port": 6379}])
+    keeper = services.keeper(REF, before, {"metadata": {}}, 6379)
+    annotations = keeper["metadata"]["annotations"]
+    stored = json.loads(annotations[services.FORMER])
+    assert services.former({}, keeper) == before
+
+    assert stored.pop("format") == 1
+    annotations[services.FORMER] = json.dumps(stored)
+    assert services.former({}, keeper) == before
+
+    annotations[services.FORMER] = json.dumps({"format": 2, "routes": []})
+    with pytest.raises(FormatError, match="Service queue-before-move was written by a newer"):
+        services.former({}, keeper)

@@ -1,0 +1,84 @@
+"""Many cases at once: sources are written once a server, and cases are judged by a few processes.
+
+Processes and not threads: a server that one thread starts would hold the locks of all the others.
+"""
+
+import multiprocessing
+import tempfile
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+from sturdis.data.repair import run
+from tests import tiers
+from tests.data.repair import damage, source
+from tests.data.repair.judge import Case, Outcome, judge
+from tests.data.repair.source import SHAPES, Source
+
+AT_ONCE = 4
+"""Cases at one time: half of a case's time is waiting for servers, and CI has two cores."""
+
+Sources = Mapping[str, Source]
+"""By shape."""
+
+
+def mend(data: Path, server: str) -> object:
+    """Repair as `sturdis repair --yes --server` does."""
+    return run.repair(data, server=server, agree=lambda _plan: True)
+
+
+ALL = (*damage.FOR_ALL, *damage.SPECIAL.values())
+
+
+def sources(server: str, seed: int, only: Collection[str] = ALL) -> Sources:
+    """Let a server write a folder of each shape; without Node its shape is another of Python's."""
+    shapes = {shape.name: shape for shape in SHAPES}
+    if tiers.lacks("node"):
+        shapes["node-2"] = shapes["node-2"].of("python")
+    found: dict[str, Source] = {}
+    with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
+        for name in only:
+            if name in source.RECORDED:
+                found[name] = source.play(server, name, Path(folder) / name)
+            elif name == "redis-6":
+                whole = found.get("rdb-1") or source.write(
+                    server, shapes["rdb-1"], seed, Path(folder) / name
+                )
+                found[name] = source.of_redis_6(whole)
+            else:
+                found[name] = source.write(server, shapes[name], seed, Path(folder) / name)
+    return found
+
+
+def cases(seed: int, numbers: range, kinds: Sequence[str] = damage.KINDS) -> list[Case]:
+    """Give so many cases of every kind."""
+    return [Case(seed, kind, number) for number in numbers for kind in kinds]
+
+
+def again(case: Case, server: str) -> str:
+    """Give the command that shows one case alone."""
+    return f"python -m tests.data.repair.case {case} --server {server}"
+
+
+def outcome(case: Case, some: Sources) -> Outcome:
+    """Judge a case, in a folder that is gone afterwards."""
+    with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
+        return judge(case, some[case.shape], Path(folder), mend)
+
+
+def outcomes(some: Sources, judged: Sequence[Case]) -> Iterator[Outcome]:
+    """Judge many cases, some at a time."""
+    spawn = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(AT_ONCE, spawn, initializer=_take, initargs=(some,)) as pool:
+        yield from pool.map(_outcome, judged)
+
+
+_TAKEN: dict[str, Source] = {}
+
+
+def _take(some: Sources) -> None:
+    _TAKEN.update(some)
+
+
+def _outcome(case: Case) -> Outcome:
+    return outcome(case, _TAKEN)

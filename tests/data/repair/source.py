@@ -1,0 +1,223 @@
+"""Folders to damage: written by BullMQ on a real server, with rewrites that end and that break off.
+
+In each are jobs of every state in three queues, flows, and a plain cache in another database.
+"""
+
+import dataclasses
+import gzip
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from sturdis.drill.load import process
+from sturdis.model.aof import manifest as manifests
+from sturdis.model.aof.guard import FOLDER, MANIFEST, SINGLE_FILE
+from sturdis.model.aof.manifest import Manifest
+from tests import tiers
+from tests.data.repair import obeying, orders, serving
+from tests.data.repair.serving import JOBS, Held, Serving, View
+from tests.data.repair.units import units
+from tests.support.servers import wait_until
+
+
+@dataclass(frozen=True)
+class Shape:
+    """How a folder comes to be."""
+
+    name: str
+    language: str
+    preamble: str
+    """Whether the base is an RDB: yes or no."""
+    rewrites: tuple[bool, ...]
+    """What follows each phase but the last: a rewrite that ends, or one that is killed."""
+    view: View = JOBS
+
+    def of(self, language: str) -> "Shape":
+        """Give the same shape, written by the BullMQ of another language."""
+        return dataclasses.replace(self, language=language)
+
+
+SHAPES = (
+    Shape("rdb-1", "python", "yes", (True,)),
+    Shape("aof-1", "python", "no", (True,)),
+    Shape("new-1", "python", "yes", ()),
+    Shape("rdb-3", "python", "yes", (True, False, False)),
+    Shape("node-2", "node", "yes", (True, False)),
+    Shape("twins", "python", "yes", (True,), View(obeying.DATABASES)),
+)
+
+TWIN = 1_000_000
+"""What is added to the seed for the queues of the second database, which have the same names."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """A folder that is whole, and what a server holds that loads it."""
+
+    shape: str
+    server: str
+    files: Mapping[str, bytes]
+    held: Held
+    earlier: Mapping[str, bytes] = field(default_factory=dict)
+    """Its files right before the last rewrite that ended."""
+    earlier_held: Held | None = None
+    during: Mapping[str, bytes] = field(default_factory=dict)
+    """Its files while that rewrite was under way."""
+    view: View = JOBS
+
+    @property
+    def manifest(self) -> Manifest:
+        """What leads its files."""
+        return manifests.parse(self.files[MANIFEST])
+
+    @property
+    def increments(self) -> list[str]:
+        """Their names, in the order of the manifest."""
+        return [os.fsdecode(one.name) for one in self.manifest.increments]
+
+    @property
+    def base(self) -> str:
+        """The base's name."""
+        assert self.manifest.base is not None
+        return os.fsdecode(self.manifest.base.name)
+
+
+def write(server: str, shape: Shape, seed: int, folder: Path) -> Source:
+    """Let BullMQ write a folder of this shape with a server."""
+    data = folder / "data"
+    data.mkdir(parents=True)
+    earlier: Mapping[str, bytes] = {}
+    during: Mapping[str, bytes] = {}
+    settings = ("--aof-use-rdb-preamble", shape.preamble, "--auto-aof-rewrite-percentage", "0")
+    with serving.serving(server, data, *settings) as life:
+        assert isinstance(life, Serving), life
+        for number, ends in enumerate((*shape.rewrites, None)):
+            _obey(shape, life.socket, seed, number)
+            if ends:
+                earlier = _files(life, data)
+                during = _rewritten(life, data)
+            elif ends is not None:
+                _break_rewrite(life)
+        files = _files(life, data)
+    held = _held(server, data, shape.view)
+    earlier_held = _held_of(server, earlier, data, shape.view) if earlier else None
+    shutil.rmtree(folder)
+    return Source(shape.name, server, files, held, earlier, earlier_held, during, shape.view)
+
+
+RECORDED = {"bull-3": JOBS, "others": View(has_queues=False)}
+"""Increments in `recorded/`, from Redis 7.0: of Bull 3.29.3; and of Celery 5.7, RQ 3.1 and Sidekiq
+6.4, with workers, beside keys of a shop, whose expiry was set a century later."""
+
+
+def play(server: str, name: str, folder: Path) -> Source:
+    """Let a server make a base of the first half of a recorded increment; the rest stays one."""
+    text = gzip.decompress(
+        Path(__file__).with_name("recorded").joinpath(f"{name}.aof.gz").read_bytes()
+    )
+    middle = next(unit.start for unit in units(text) if unit.start > len(text) // 2)
+    data, view = folder / "data", RECORDED[name]
+    increment = "appendonly.aof.1.incr.aof"
+    manifest = f"file {increment} seq 1 type i\n".encode()
+    _write({increment: text[:middle], MANIFEST: manifest}, data)
+    with serving.serving(server, data) as life:
+        assert isinstance(life, Serving), life
+        earlier, earlier_held = _files(life, data), life.held(view)
+        during = _rewritten(life, data)
+        files = dict(_files(life, data))
+    (last,) = (file for file in files if file.endswith(".incr.aof"))
+    files[last] = SELECT + text[middle:]
+    held = _held_of(server, files, data, view)
+    shutil.rmtree(folder)
+    return Source(name, server, files, held, earlier, earlier_held, during, view)
+
+
+SELECT = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
+_STAMPS = re.compile(rb"(?<=\r\n)#TS:[0-9]+\r\n|\A#TS:[0-9]+\r\n")
+
+
+def of_redis_6(whole: Source) -> Source:
+    """Give the same folder as Redis 7 takes it over from Redis 6: with commands behind the RDB."""
+    text = _STAMPS.sub(b"", whole.files[whole.increments[0]])
+    selects = (one.start for one in units(text) if text.startswith(SELECT[:18], one.start))
+    middle = next(at for at in selects if at > len(text) // 2)
+    base, increment = SINGLE_FILE, f"{SINGLE_FILE}.1.incr.aof"
+    files = {
+        base: whole.files[whole.base] + text[:middle],
+        increment: text[middle:],
+        MANIFEST: f"file {base} seq 1 type b\nfile {increment} seq 1 type i\n".encode(),
+    }
+    return Source("redis-6", whole.server, files, whole.held)
+
+
+def _write(files: Mapping[str, bytes], data: Path) -> None:
+    shutil.rmtree(data, ignore_errors=True)
+    (data / FOLDER).mkdir(parents=True)
+    for name, content in files.items():
+        (data / FOLDER / name).write_bytes(content)
+
+
+def _held_of(server: str, files: Mapping[str, bytes], data: Path, view: View) -> Held:
+    _write(files, data)
+    return _held(server, data, view)
+
+
+def _files(life: Serving, data: Path) -> Mapping[str, bytes]:
+    """Read what a server has written, all of it."""
+    wait_until(lambda: not _pending(life), "what was written")
+    parts = (data / FOLDER).iterdir()
+    return {path.name: path.read_bytes() for path in parts if "temp-" not in path.name}
+
+
+def _held(server: str, data: Path, view: View) -> Held:
+    with serving.serving(server, data) as life:
+        assert isinstance(life, Serving), life
+        return life.held(view)
+
+
+def _obey(shape: Shape, socket: str, seed: int, number: int) -> None:
+    given = list(orders.phase(seed, number))
+    if shape.language == "python":
+        others = [orders.phase(seed + TWIN, number) for _db in shape.view.databases[1:]]
+        obeying.obey(socket, given, *others)
+        return
+    program = Path(__file__).with_name("obeying.mjs")
+    node, _load, modules = process.node(tiers.ROOT / "examples/bullmq")
+    command = [node, str(program), modules, socket]
+    subprocess.run(command, input=json.dumps(given).encode(), check=True, capture_output=True)
+
+
+def _rewritten(life: Serving, data: Path) -> Mapping[str, bytes]:
+    """Rewrite the file, and return the files as they were meanwhile."""
+    life.link.config_set("rdb-key-save-delay", 1_000)  # about a second in all
+    life.link.bgrewriteaof()
+    during = _files(life, data)
+    life.link.config_set("rdb-key-save-delay", 0)
+    wait_until(lambda: not _rewriting(life), "the rewrite's end")
+    return during
+
+
+def _break_rewrite(life: Serving) -> None:
+    """Begin to rewrite the file, and kill the child that does it, as the kernel may."""
+    life.link.config_set("rdb-key-save-delay", 10_000_000)
+    life.link.bgrewriteaof()
+    server = int(life.link.info("server")["process_id"])
+    (child,) = Path(f"/proc/{server}/task/{server}/children").read_text().split()
+    os.kill(int(child), signal.SIGKILL)
+    wait_until(lambda: not _rewriting(life), "the rewrite's end")
+    life.link.config_set("rdb-key-save-delay", 0)
+
+
+def _rewriting(life: Serving) -> bool:
+    told = life.link.info("persistence")
+    return bool(told["aof_rewrite_in_progress"] or told["aof_rewrite_scheduled"])
+
+
+def _pending(life: Serving) -> int:
+    return int(life.link.info("persistence")["aof_buffer_length"])

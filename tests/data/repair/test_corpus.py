@@ -1,0 +1,78 @@
+"""`repair` on damaged folders of every kind keeps no job less than `--fix`, and more where it can.
+
+`make repair-record` judges hundreds of each kind.
+"""
+
+import pytest
+
+from tests import matrix
+from tests.data.repair import damage, running, table
+from tests.data.repair.judge import Case
+
+SEED = 20
+NUMBERS = range(4)
+"""Cases of each kind: one on each server, each on a folder of another shape."""
+
+ONCE = range(1)
+"""Cases where the folder is written for one kind alone: on one of the servers."""
+
+RARE = (
+    ("byte", 15), ("byte", 18), ("duplicated", 5), ("duplicated", 10), ("earlier-cut", 23),
+    ("nuls", 27), ("repeated", 19), ("skipped", 7), ("swapped", 11), ("swapped", 27),
+)  # fmt: skip
+"""Of the first 28 of each kind on Redis 7.0 those that reach branches which no case above does."""
+
+
+def cases_of(row):
+    """Return the cases that fall to a server of the matrix."""
+    place = matrix.ROWS.index(row)
+    rare = [Case(SEED, *named) for named in RARE] if place == 0 else []
+    return rare + [
+        case
+        for kind_place, kind in enumerate(damage.KINDS)
+        for case in running.cases(SEED, ONCE if kind in damage.SPECIAL else NUMBERS, [kind])
+        if (kind_place + case.number) % len(matrix.ROWS) == place
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "row",
+    [
+        pytest.param(
+            row, id=str(row),
+            marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"corpus {row}")],
+        )
+        for row in matrix.ROWS
+    ],
+)  # fmt: skip
+def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, tell):
+    cases = cases_of(row)
+    sources = running.sources(row.server, SEED, {case.shape for case in cases})
+    outcomes = [running.outcome(case, sources) for case in cases]
+    broken = [
+        f"{running.again(each.case, str(row))}: {rule}" for each in outcomes for rule in each.broken
+    ]
+    lines = table.lines(str(row), outcomes)
+    tell([table.summary(lines)])
+    assert not broken, "\n".join(broken)
+    assert {line.kind for line in lines} >= {*damage.KINDS} - damage.SPECIAL.keys()
+    assert all(line.more >= line.due for line in lines)
+    assert sum(line.due for line in lines) >= len(damage.KINDS) / 4
+
+
+BY_RELEASE = ("base-bit", "base-garbage", "base-nuls", "base-cut", "garbage", "copied-between")
+"""Kinds of damage whose repair depends on what a release writes."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
+def test_repair_keeps_its_rules_on_the_other_releases(row):
+    cases = running.cases(SEED, ONCE, BY_RELEASE)
+    sources = running.sources(row.server, SEED, {case.shape for case in cases})
+    outcomes = [running.outcome(case, sources) for case in cases]
+    assert [(str(each.case), each.refused, each.broken) for each in outcomes] == [
+        (str(case), "", ()) for case in cases
+    ]

@@ -1,0 +1,161 @@
+from typing import Any
+
+import pytest
+
+from sturdis.data.repair import filesets
+from sturdis.data.repair.filesets import FileSet, StoredFile
+
+pytestmark = pytest.mark.pure
+
+FIRST_BASE, FIRST = "appendonly.aof.1.base.rdb", "appendonly.aof.1.incr.aof"
+BASE, SECOND, THIRD = (
+    "appendonly.aof.2.base.rdb", "appendonly.aof.2.incr.aof", "appendonly.aof.3.incr.aof",
+)  # fmt: skip
+MANIFEST = (
+    b"file appendonly.aof.2.base.rdb seq 2 type b\n"
+    b"file appendonly.aof.2.incr.aof seq 2 type i\n"
+    b"file appendonly.aof.3.incr.aof seq 3 type i\n"
+)
+ALL = (BASE, SECOND, THIRD)
+BEGAN = 1_795_631_983
+"""When the second base was begun."""
+
+
+def stored(name: str, **known: Any) -> StoredFile:
+    return StoredFile(name.encode(), **{"size": 100, **known})
+
+
+def find(text: bytes | None, *present: str | StoredFile) -> FileSet:
+    files = [one if isinstance(one, StoredFile) else stored(one) for one in present]
+    return filesets.find(text, files)[0]
+
+
+def loaded(found: FileSet) -> list[str]:
+    return [one.name.decode() for one in found.loaded]
+
+
+def test_trusts_manifest_that_matches_its_files():
+    found = find(MANIFEST, *ALL, stored("appendonly.aof.9.incr.aof", size=0))
+    assert (loaded(found), found.problem) == (list(ALL), "")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        None, b"", MANIFEST[:30], MANIFEST.replace(b"seq 3", b"seq 7"),
+        MANIFEST.replace(b"seq 3 type i", b"seq 3 type h"), MANIFEST.replace(b"2.incr", b"6.incr"),
+        MANIFEST.replace(b"type i", b"type h"), MANIFEST[: MANIFEST.rindex(b"file")],
+        MANIFEST[MANIFEST.index(b"\n") + 1 :],
+    ],
+)  # fmt: skip
+def test_rebuilds_lost_or_damaged_manifest_from_file_names(text):
+    found = find(text, *ALL, FIRST, FIRST_BASE)
+    assert loaded(found) == list(ALL)
+    assert found.problem
+
+
+def test_distrusts_manifest_that_drops_a_needed_increment():
+    text = MANIFEST.replace(b"seq 2 type i", b"seq 2 type h")
+    after = stored(SECOND, first=BEGAN + 1, last=BEGAN + 9)
+    found = find(text, stored(BASE, first=BEGAN, last=BEGAN), after, THIRD)
+    assert loaded(found) == list(ALL)
+
+
+def test_files_win_over_a_manifest_from_after_the_rewrite():
+    found = find(MANIFEST, FIRST_BASE, FIRST)
+    assert loaded(found) == [FIRST_BASE, FIRST]
+    assert f"missing: {SECOND}, {THIRD}" in found.problem
+
+
+def test_files_win_over_a_manifest_from_before_the_rewrite():
+    old = MANIFEST.replace(b".2.", b".1.").replace(b"seq 2", b"seq 1")
+    old = old[: old.rindex(b"file")]
+    assert loaded(find(old, BASE, SECOND)) == [BASE, SECOND]
+    found = find(old, FIRST_BASE, FIRST, BASE, SECOND)
+    assert loaded(found) == [BASE, SECOND]
+    assert "it leaves out appendonly.aof.2" in found.problem
+
+
+def test_prefers_intact_base_to_damaged_base():
+    damaged = StoredFile(BASE.encode(), is_whole=False)
+    found = find(MANIFEST, FIRST_BASE, FIRST, damaged, SECOND, THIRD)
+    assert loaded(found) == [FIRST_BASE, FIRST, SECOND, THIRD]
+    assert loaded(find(MANIFEST, damaged, SECOND, THIRD)) == list(ALL)
+
+
+def test_keeps_increments_the_base_may_lack_despite_a_gap():
+    times = {"first": BEGAN, "last": BEGAN}
+    files = [stored(name, **times) for name in ALL]
+    for text in (MANIFEST, None):
+        found = filesets.find(text, files)
+        assert loaded(found[0]) == list(ALL)
+        assert found[0].rank < found[-1].rank
+
+
+def test_missing_base_is_lost():
+    found = find(MANIFEST, SECOND, THIRD)
+    assert (loaded(found), found.base_lost) == ([SECOND, THIRD], True)
+
+
+def test_missing_increment_is_a_gap():
+    found = find(MANIFEST, BASE, THIRD)
+    assert loaded(found) == [BASE, THIRD]
+    assert found.gap_before == frozenset({THIRD.encode()})
+    assert SECOND in found.problem
+
+
+def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
+    text = (
+        b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]
+    ).replace(b"2", b"1")  # fmt: skip
+    found = find(text, "appendonly.aof", FIRST)
+    assert (loaded(found), found.problem) == (["appendonly.aof", FIRST], "")
+    assert loaded(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
+
+
+def test_unrelated_folder_has_no_file_set():
+    assert filesets.find(None, [stored("notes.txt"), stored("dump.rdb")]) == ()
+
+
+def test_renames_increments_from_the_first_changed_one():
+    found = find(MANIFEST, *ALL)
+    present = [name.encode() for name in (*ALL, "appendonly.aof.8.incr.aof")]
+    entries = filesets.renamed(found, {THIRD.encode()}, present)
+    names = [entry.name.decode() for entry in entries.values()]
+    assert names == [BASE, SECOND, "appendonly.aof.9.incr.aof"]
+    entries = filesets.renamed(found, {SECOND.encode()}, present[:3])
+    assert [entry.sequence for entry in entries.values()] == [2, 4, 5]
+
+
+def test_changed_base_is_named_by_its_format():
+    found = find(MANIFEST, *ALL)
+    for rdbs, name in (({BASE.encode()}, "4.base.rdb"), (set(), "4.base.aof")):
+        entries = filesets.renamed(found, {BASE.encode()}, [BASE.encode()], rdbs)
+        assert entries[BASE.encode()].name.decode() == f"appendonly.aof.{name}"
+
+
+def test_write_times_come_from_annotations_and_events():
+    text = b"#TS:1795631983\r\n" + b"x" * 50 + b"\r\n1795631999123-0\r\n"
+    assert filesets.write_times(FIRST.encode(), text) == (1_795_631_983, 1_795_631_999)
+    assert filesets.write_times(FIRST.encode(), b"*1") == (None, None)
+    base = b"appendonly.aof.2.base.aof"
+    assert filesets.write_times(base, text) == (1_795_631_983, 1_795_631_983)
+    assert filesets.write_times(base, text[20:]) == (None, None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("has_times", "left"), [(True, (FIRST_BASE, FIRST)), (False, ())])
+def test_manifest_damage_never_loses_a_file(has_times, left):
+    def file(name: str, first: float, last: float) -> StoredFile:
+        known = {"first": int(first), "last": int(last)} if has_times else {}
+        return stored(name, modified=last, **known)
+
+    files = [
+        file(BASE, BEGAN, BEGAN + 0.1), file(SECOND, BEGAN, BEGAN + 0.5),
+        file(THIRD, BEGAN + 0.5, BEGAN + 9), *(file(name, BEGAN - 9, BEGAN - 2) for name in left),
+    ]  # fmt: skip
+    for at, byte in enumerate(MANIFEST):
+        before, behind = MANIFEST[:at], MANIFEST[at + 1 :]
+        wrong = [bytes((byte ^ 1 << bit,)) for bit in range(4)] + [b"", b"\n", b"#"]
+        for text in (before, *(before + new + behind for new in wrong)):
+            assert loaded(find(text, *files)) == list(ALL), text

@@ -1,0 +1,289 @@
+"""`repair`, `doctor --data` and the guard on the files of every release, older and newer ones."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from sturdis.access.local import aof_guard
+from sturdis.data.repair import undo
+from sturdis.data.repair.snapshots import BaseState
+from sturdis.errors import DataError, FormatError
+from sturdis.health.doctor.observe import files as observe_files
+from tests import matrix
+from tests.model.rdb import bases
+from tests.model.rdb.damaging import SECTOR
+from tests.model.rdb.handmade import SELECT_0, jobs, rdb, record
+from tests.support import damaged, start_corpus
+from tests.support.append_only import command
+from tests.support.damaged import BASE, INCREMENT, MANIFEST, PARTS
+from tests.support.running import error_code, sturdis
+from tests.support.servers import start_server, wait_until
+from tests.support.start_script import write
+
+EMBEDDED = matrix.BY_NAME["valkey-9.1"].server
+embedded = pytest.mark.tier("embedded")
+MULTI_PART = [row for row in matrix.ALL_ROWS if row.can_run_up]
+
+
+def folder(path, base, increment=start_corpus.SET):
+    write(path, start_corpus.folder(increment) | {BASE: base})
+    return path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(MULTI_PART))
+def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
+    data = tmp_path / "data"
+    settings = ("--appendonly", "yes", "--rdbcompression", "no")
+    with start_server(data, *settings, server=row.server) as server:
+        for number in range(40):
+            server.call("XADD", f"events:{number}", "*", "event", "added")
+            server.call("HSET", f"job:{number}", "data", "{}")
+        server.call("SET", "cache", "~" * 4_000)
+        server.call("BGREWRITEAOF")
+        wait_until(lambda: not (data / BASE).exists(), "a new base")
+    (base,) = (data / PARTS).glob("*.rdb")
+    content = base.read_bytes()
+    at = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
+    base.write_bytes(content[:at] + bytes(SECTOR) + content[at + SECTOR :])
+    plan = damaged.repair(data, row.server).plan
+    assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("cache",))
+
+
+@embedded
+@pytest.mark.slow
+def test_keys_whose_database_is_lost_are_counted_until_the_user_specifies_it(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
+        writes = [("HSET", f"cart:{number}", "items", "[]") for number in range(200)]
+        server.call_all([("SELECT", 3), *writes])
+        server.call("BGREWRITEAOF")
+        wait_until(lambda: not (data / BASE).exists(), "a new base")
+    (base,) = (data / PARTS).glob("*.rdb")
+    base.write_bytes(bytes(SECTOR) + base.read_bytes()[SECTOR:])
+
+    plan = json.loads(sturdis("repair", str(data), "--dry-run", "--json").stdout)
+    readable = plan["lost"]["keys_without_database"]
+    assert (readable > 180, plan["keys"]["repaired"]) == (True, {})
+    text = sturdis("repair", str(data), "--dry-run").stdout
+    assert f"{readable} readable keys" in text
+    assert f"cart ({readable})" in text
+    refused = sturdis("repair", str(data), "--yes")
+    assert (refused.returncode, "--assume-database 0 --yes" in refused.stderr) == (2, True)
+
+    assert sturdis("repair", str(data), "--assume-database", "3", "--yes").returncode == 0
+    with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
+        assert server.call_all([("DBSIZE",), ("SELECT", 3), ("DBSIZE",)])[::2] == (0, readable)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(MULTI_PART))
+def test_every_command_after_damage_is_kept(row, tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, "--appendonly", "yes", server=row.server) as server:
+        server.call("SET", "lost", "1")
+        for words in bases.NEWER_COMMANDS:
+            if server.call("COMMAND", "INFO", words[0])[0]:
+                server.call(*words)
+        keys = server.call("DBSIZE")
+    content = (data / INCREMENT).read_bytes()
+    (data / INCREMENT).write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
+    plan = damaged.repair(data, row.server).plan
+    (file,) = (file for file in plan.files if file.gaps)
+    assert sum(gap.size for gap in file.gaps) == len(command(b"SET", b"lost", b"1"))
+    assert (plan.keys_after, plan.notes, plan.refused) == ({0: keys - 1}, (), ())
+
+
+@embedded
+@pytest.mark.tier("redis-6.2")
+def test_redis_6_aof_is_refused_until_converted(tmp_path):
+    data = tmp_path / "data"
+    with start_server(
+        data, "--appendonly", "yes", server=matrix.BY_NAME["redis-6.2"].server
+    ) as old:
+        old.call("HSET", "in the preamble", "a", "1")
+        old.call("BGREWRITEAOF")
+        wait_until(lambda: (data / "appendonly.aof").read_bytes()[:5] == b"REDIS", "a rewrite")
+        for key in ("before", "lost", "after"):
+            old.call("SET", key, "1")
+        wait_until(lambda: b"after" in (data / "appendonly.aof").read_bytes(), "the last write")
+    content = (data / "appendonly.aof").read_bytes()
+    (data / "appendonly.aof").write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
+    with pytest.raises(DataError) as refusal:
+        damaged.repair(data, EMBEDDED)
+    assert refusal.value.code == "data.single_file"
+    advice = refusal.value.do.splitlines()[-1].partition("    ")[0]
+    assert f"sturdis repair {data}" in advice
+    subprocess.run(["sh", "-ec", advice.partition(" && sturdis")[0]], check=True)
+    assert damaged.repair(data, EMBEDDED).plan.keys_after == {0: 3}
+
+
+@embedded
+def test_a_base_of_format_4_is_not_damaged(tmp_path):
+    data = folder(tmp_path, start_corpus.OF_FORMAT_4)
+    assert not observe_files.look_into(data).problems
+    assert not damaged.repair(data, EMBEDDED).plan.is_needed
+
+
+@embedded
+def test_an_empty_base_is_lost(tmp_path):
+    repaired = damaged.repair(folder(tmp_path / "data", b""), EMBEDDED)
+    assert (repaired.done, repaired.plan.base) == (True, BaseState.LOST)
+    assert repaired.plan.keys_after == {0: 1}
+
+
+@embedded
+@pytest.mark.parametrize("first", [b"*", b"#"])
+def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
+    base = first + rdb(b"REDIS0011", SELECT_0, jobs(range(9)))[1:]
+    plan = damaged.repair(folder(tmp_path / "data", base), EMBEDDED).plan
+    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize(
+    ("written", "header"),
+    [
+        (b"REDIS0011", b"REDIS0013"),  # known, but not to this server
+        (b"REDIS0011", b"REDIS0031"),
+        (b"REDIS0011", b"REDIS8011"),
+        (b"REDIS0011", b"REDIS0001"),  # before there were checksums
+        (b"VALKEY080", b"VALKEY081"),
+    ],
+)
+def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_path):
+    base = rdb(written, SELECT_0, jobs(range(9)))
+    data = folder(tmp_path / "data", header + base[len(header) :])
+    assert observe_files.look_into(data).problems
+    if header > written:
+        refusal = sturdis("up", "--data", str(data), "--server", EMBEDDED, "--port", "0",
+                          "--metrics-port", "0", "--", "true")  # fmt: skip
+        assert (error_code(refusal), "sturdis repair" in refusal.stderr) == ("data.corrupt", True)
+    plan = damaged.repair(data, EMBEDDED).plan
+    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
+    assert [one.read_bytes() for one in (data / PARTS).glob("*.rdb")] == [base]
+
+
+def newer(**options):
+    unknown = record(40, b"new", b"\1\2\3")
+    return rdb(b"VALKEY080", SELECT_0, jobs(range(99)), unknown, jobs(range(100, 120)), **options)
+
+
+NEWER = {
+    "type": newer(),
+    "type without a checksum": newer(checksum=False),
+    "format": rdb(b"VALKEY081", SELECT_0, jobs(range(9))),
+}
+NEWER_AND_DAMAGED = newer()[:SECTOR] + bytes(SECTOR) + newer()[2 * SECTOR :]
+
+
+@embedded
+@pytest.mark.parametrize("base", [*NEWER.values(), NEWER_AND_DAMAGED], ids=[*NEWER, "and damage"])
+def test_repair_changes_nothing_that_a_newer_server_wrote(base, tmp_path):
+    data = folder(tmp_path / "data", base)
+    before = damaged.contents(tmp_path)
+    answer = sturdis("repair", "--yes", "--server", EMBEDDED, str(data))
+    assert error_code(answer) == "data.newer_server"
+    assert "proven" not in answer.stdout + answer.stderr
+    assert damaged.contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("name", NEWER)
+def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
+    data = folder(tmp_path, NEWER[name])
+    found = observe_files.look_into(data)
+    assert not found.problems
+    is_readable = name == "format"  # only its version number is new
+    assert any("written by a newer server" in note for note in found.notes) != is_readable
+    assert "written by a newer server" in aof_guard.newer_base_error(data).what
+
+
+def test_a_damaged_base_is_not_blamed_on_a_newer_server(tmp_path):
+    base = rdb(b"REDIS0011", SELECT_0, jobs(range(9)))
+    assert aof_guard.newer_base_error(folder(tmp_path, damaged.broken(base, 40))) is None
+
+
+REFUSED_BY_UP = [
+    case
+    for case in (
+        *start_corpus.BASES, *start_corpus.FORMS, *start_corpus.SEVERAL, *start_corpus.FOREIGN[::4],
+        *start_corpus.DAMAGED[:-3:4], *start_corpus.MANIFESTS[::4], *start_corpus.INCONSISTENT[::4],
+    )
+    if case.code
+]  # fmt: skip
+
+NOT_REPAIRED = (
+    "base-of-the-future", "snapshot-alone", "single-file", "newer-snapshot",
+    "other-names-beside-a-snapshot",
+)  # fmt: skip
+"""Folders for which `repair` gives the same advice as `up`."""
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize("case", REFUSED_BY_UP, ids=str)
+def test_repair_never_suggests_an_up_that_would_refuse(case, tmp_path):
+    data = tmp_path / "data"
+    write(data, case.files)
+    refusal = ""
+    try:
+        damaged.repair(data, EMBEDDED)  # asserts that the guard accepts the result
+    except DataError as error:
+        refusal = error.code
+    assert refusal == (case.code if case.name in NOT_REPAIRED else "")
+
+
+@embedded
+@pytest.mark.parametrize("place", ["repair.json", f"{PARTS}/repaired.json"])
+def test_the_marker_of_a_newer_sturdis_is_refused_and_stays(place, tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    (data / place).write_text('{"format": 2, "keep": ["another", "shape"]}')
+    before = damaged.contents(tmp_path)
+    for act in (lambda: damaged.repair(data, EMBEDDED), lambda: undone(data)):
+        with pytest.raises(FormatError, match="newer Sturdis"):
+            act()
+    assert damaged.contents(tmp_path) == before
+
+
+def undone(data):
+    return undo.undo(data, agree=lambda _plan: True).done
+
+
+@embedded
+def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    damaged.repair(data, EMBEDDED)
+    marker = json.loads((data / PARTS / "repaired.json").read_text())
+    assert marker.pop("format") == 1
+    (data / PARTS / "repaired.json").write_text(json.dumps(marker))
+    assert undone(data)
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_a_repair_that_left_only_its_copy_is_undone_once(has_manifest, tmp_path):
+    """The first release wrote no repaired.json."""
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    if not has_manifest:
+        (data / MANIFEST).unlink()
+    before = damaged.contents(data / PARTS)
+    damaged.repair(data, EMBEDDED)
+    (data / PARTS / "repaired.json").unlink()
+    (tmp_path / "data.before-repair-20200101T000000Z" / PARTS).mkdir(parents=True)
+    assert undone(data)
+    assert damaged.contents(data / PARTS) == before
+    shutil.rmtree(next(tmp_path.glob("data.before-undo-*")))
+    assert not undone(data)
+
+
+@embedded
+def test_an_undone_repair_is_not_found_again_after_a_rewrite(tmp_path):
+    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    damaged.repair(data, EMBEDDED)
+    assert undone(data)
+    (data / INCREMENT).rename(data / PARTS / "appendonly.aof.5.incr.aof")
+    assert not undone(data)

@@ -1,0 +1,40 @@
+import mmap
+
+import pytest
+
+from sturdis.data.repair import regions, units
+from tests.data.repair.mails import SELECT, add, fetch
+from tests.support.append_only import command
+
+pytestmark = pytest.mark.pure
+
+TEXT = SELECT + add(1) + command(b"SET", b"key", b"value" * 30) + fetch(1) + add(2)
+
+
+def part(text: bytes) -> tuple[regions.Regions, bytes]:
+    """Part a text that may be put right, and return what it became."""
+    mapped = mmap.mmap(-1, len(text))
+    mapped[:] = text
+    return regions.part(mapped, units.KNOWN), mapped[:]  # type: ignore[arg-type]
+
+
+@pytest.mark.slow
+def test_corrects_most_single_frame_bytes_and_none_wrongly():
+    right = shown = 0
+    for at in range(len(TEXT)):
+        text = TEXT[:at] + bytes((TEXT[at] ^ 0x04,)) + TEXT[at + 1 :]
+        found, after = part(text)
+        if found.corrections:
+            assert after == TEXT, at
+            assert not found.gaps, at
+            right += 1
+        shown += bool(found.corrections or found.gaps)
+    assert right > 0.9 * shown > 200
+
+
+@pytest.mark.parametrize("size", [2, 40])
+def test_more_wrong_bytes_are_a_gap(size):
+    at = TEXT.index(b"$3\r\nkey")
+    found, after = part(TEXT[:at] + b"\xff" * size + TEXT[at + size :])
+    assert (found.corrections, len(found.gaps)) == ((), 1)
+    assert after[at : at + size] == b"\xff" * size

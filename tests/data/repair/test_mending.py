@@ -1,0 +1,141 @@
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.data.repair import mending, units
+from sturdis.data.repair.jobs import Job
+from sturdis.data.repair.mending import Increment, MendedFiles
+from sturdis.model.aof.scan import run, scan
+from tests.data.repair.mails import BASE, SELECT, add, complete, fetch, flipped
+from tests.support.append_only import command
+
+pytestmark = pytest.mark.pure
+
+
+def mend(*texts: bytes, deep: bool = False) -> MendedFiles:
+    files = [Increment(f"{n}.incr.aof", one) for n, one in enumerate(texts)]
+    return mending.mend(files, units.KNOWN, deep=deep)
+
+
+def written(mended: MendedFiles, *texts: bytes) -> bytes:
+    return b"".join(
+        b"".join(one.chunks(text)) for one, text in zip(mended.files, texts, strict=True)
+    )
+
+
+HEAD = SELECT + add(1) + add(2) + add(3)
+LOST = fetch(1)
+REST = fetch(2) + complete(2)
+
+
+def test_without_damage_nothing_is_changed():
+    assert not mend(HEAD + LOST + REST).damaged
+
+
+def test_pop_after_a_gap_takes_the_job_named_in_its_unit():
+    text = flipped(HEAD + LOST + REST, len(HEAD) + 5)
+    mended = mend(text)
+    after = written(mended, text)
+    assert b"RPOPLPUSH" not in after
+    assert command(b"LREM", BASE + b":wait", b"-1", b"2") in after
+    assert command(b"LPUSH", BASE + b":active", b"2") in after
+    assert mended.explicit == 1
+    assert mended.told[Job(0, BASE, b"2")].state == b"completed"
+    assert scan([after]).excess == 0
+
+
+def test_pop_of_an_unknown_job_is_dropped_and_reported():
+    blind = command(b"RPOPLPUSH", BASE + b":wait", BASE + b":active")
+    text = flipped(HEAD + LOST, len(HEAD) + 5) + blind + add(4)
+    mended = mend(text)
+    assert b"RPOPLPUSH" not in written(mended, text)
+    (note,) = mended.notes
+    assert note.offset == len(HEAD + LOST)
+    assert "which job it popped" in note.why
+
+
+def test_ignores_lists_only_named_like_queue_keys():
+    moved = command(b"RPOPLPUSH", b"cart:wait", b"cart:active")
+    counted = command(b"INCR", b"cart:42:id")
+    text = flipped(HEAD + LOST, len(HEAD) + 5) + moved + counted + add(4)
+    assert moved + counted in written(mend(text), text)
+
+
+def test_drops_edits_of_values_touched_by_lost_bytes():
+    broken = flipped(command(b"SET", b"text", b"a"), 0)
+    edits = command(b"APPEND", b"text", b"b"), command(b"APPEND", b"other", b"b")
+    text = HEAD + broken + b"".join(edits) + add(4)
+    mended = mend(text)
+    after = written(mended, text)
+    assert edits[0] not in after
+    assert edits[1] in after
+    assert [note.command for note in mended.notes] == ["APPEND text b"]
+
+
+def test_counters_and_lists_continue_after_a_gap():
+    """Otherwise each task that a worker took since would be done again, and ids be given again."""
+    lost = flipped(command(b"LPUSH", b"celery", b"{}") + command(b"INCR", b"cart:42:id"), 0)
+    one = command(b"LPUSH", b"celery", b"{}") + command(b"RPOP", b"celery")
+    text = HEAD + lost + (one + command(b"INCR", b"cart:42:id")) * 9 + add(4)
+    mended = mend(text)
+    assert written(mended, text).count(one + command(b"INCR", b"cart:42:id")) == 9
+    assert not mended.notes
+
+
+def test_infers_database_from_keys_after_a_gap():
+    two = command(b"SELECT", b"2")
+    text = HEAD + two + command(b"SET", b"cache:1", b"v") + flipped(LOST, 5) + REST
+    after = written(mend(text), text)
+    assert after.index(SELECT, len(HEAD)) < after.index(complete(2))
+
+
+def test_units_of_unknown_database_are_dropped_and_reported():
+    text = (
+        HEAD + command(b"SELECT", b"2") + command(b"SET", b"a", b"v")
+        + command(b"SELECT", b"3") + flipped(LOST, 5) + command(b"SET", b"new", b"v") + add(4)
+    )  # fmt: skip
+    other = b"".join(command(b"SET", b"b", b"v") for _ in range(2))
+    lost = text[: -len(add(4))] + other
+    mended = mend(lost)
+    assert command(b"SET", b"new", b"v") not in written(mended, lost)
+    assert {note.why for note in mended.notes} == {"its database is not known: SELECT was lost"}
+
+
+@pytest.mark.parametrize("odd", [b"q", b"\xb2", b"-"])
+def test_invalid_select_keeps_the_database(odd):
+    text = HEAD + flipped(LOST, 5) + REST + command(b"SELECT", odd) + fetch(3) + complete(3)
+    mended = mend(text)
+    assert command(b"SELECT", odd) in written(mended, text)
+    assert mended.told[Job(0, BASE, b"3")].state == b"completed"
+
+
+def test_commands_after_a_lost_file_are_treated_as_after_a_gap():
+    files = [Increment("2.incr.aof", SELECT + REST, lost_before=True)]
+    mended = mending.mend(files, units.KNOWN)
+    assert mended.explicit == 1
+
+
+def test_full_read_finds_duplicated_units():
+    once = [add(4), fetch(1), complete(1)]
+    text = HEAD + b"".join(once) + b"".join(once) + add(5)
+    mended = mend(text, deep=True)
+    assert mended.duplicates == 3
+    assert written(mended, text).count(add(4)) == 1
+
+
+@pytest.mark.slow
+@given(st.data())
+def test_output_has_only_complete_original_units(data):
+    steps = [step(n) for n in range(1, 12) for step in (add, fetch, complete)]
+    text = SELECT + b"".join(steps)
+    at = data.draw(st.integers(0, len(text) - 1))
+    gone = data.draw(st.integers(0, 400))
+    damaged = text[:at] + data.draw(st.binary(max_size=200)) + text[at + gone :]
+    mended = mend(damaged)
+    after = written(mended, damaged)
+    assert scan([after]).excess == 0
+    safe = run([damaged], units.KNOWN).scan.safe_end
+    assert after[: min(safe, len(after))] == damaged[:safe] or not mended.damaged
+    for number in range(1, 12):
+        assert after.count(b"XADD") <= len(steps) + 1
+        assert (add(number) in after) <= (add(number) in damaged)

@@ -1,0 +1,61 @@
+"""What files say by themselves, compared with what a server holds."""
+
+import pytest
+
+from sturdis.data.repair.jobs import QueueJobs, QueueSurvey
+from sturdis.data.repair.readable import Readable
+from sturdis.model.aof.resp import Span
+from sturdis.model.rdb.records import Record
+from tests.data.repair.mails import BASE, SELECT, add, complete, fetch
+from tests.support.append_only import command
+
+pytestmark = pytest.mark.pure
+
+OLD = [(0, Record(0, 0, 9, key)) for key in (b"old", b"gone")]
+
+
+def missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes]:
+    """Return what is wrong with a server that holds these keys in database 0."""
+    text = SELECT + b"".join(commands)
+    said = Readable()
+    middle = len(SELECT)
+    spans = [Span(0, middle), Span(middle, len(text))] if gap else [Span(0, len(text))]
+    said.read(text, spans)
+    found = said.missing(lambda db, keys: frozenset(keys) & (held if db == 0 else set()), OLD)
+    return [key for _db, key in found]
+
+
+def test_detects_missing_written_key():
+    written = command(b"SET", b"new", b"1")
+    assert missing({b"old", b"gone", b"new"}, written) == []
+    assert missing({b"gone"}, written) == [b"new", b"old"]
+
+
+def test_detects_resurrected_deleted_key():
+    deleted = command(b"DEL", b"x", b"gone")
+    assert missing({b"old"}, deleted) == []
+    assert missing({b"old", b"gone"}, deleted) == [b"gone"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        (b"SET", b"old", b"1", b"PXAT", b"1"), (b"PEXPIREAT", b"old", b"1"), (b"LPOP", b"old"),
+        (b"RENAME", b"old", b"other"), (b"SREM", b"old", b"a"), (b"FLUSHALL",),
+    ],
+)  # fmt: skip
+def test_does_not_require_keys_that_may_vanish_by_themselves(words):
+    assert missing({b"gone"} if words[0] != b"FLUSHALL" else set(), command(*words)) == []
+
+
+def test_ignores_command_of_unknown_database():
+    assert missing({b"gone"}, command(b"DEL", b"a", b"b", b"old"), gap=True) == []
+
+
+def test_a_finished_job_that_would_run_again_is_named():
+    text = SELECT + add(1) + fetch(1) + complete(1)
+    said = Readable()
+    said.read(text, [Span(0, len(text))])
+    for state, again in ((b"completed", []), (b"wait", ["bull:mails:1"])):
+        queue = QueueJobs(0, BASE, {state: (b"1",)}, frozenset((b"1",)), frozenset(), {}, 1)
+        assert list(said.again(QueueSurvey((queue,), {0: 1}))) == again

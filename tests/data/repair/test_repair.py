@@ -1,0 +1,355 @@
+"""`sturdis repair`: what it keeps, shows and proves, on every server of the matrix."""
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from sturdis.data.repair import run
+from sturdis.data.repair.snapshots import BaseState
+from sturdis.data.repair.units import commands
+from tests.data.repair.mails import SELECT, add, complete, fetch, flipped, unit
+from tests.support import damaged
+from tests.support.append_only import command
+from tests.support.damaged import BASE, HEAD, INCREMENT, LOST, MANIFEST, PARTS, REST, WHOLE
+from tests.support.running import SERVERS, running, sturdis
+from tests.support.servers import Server, start_server, wait_until
+
+ADDED = [command.words for command in commands(add(1), 0, len(add(1)))][1:-1]
+"""What BullMQ writes when a job is added."""
+
+ONE = SERVERS[3:]
+"""The embedded server: where one is enough."""
+
+
+def copies(path: Path) -> list[Path]:
+    return sorted(path.parent.glob(f"{path.name}.before-repair-*"))
+
+
+def rewrite(life: Server) -> None:
+    """Rewrite its file to the end: the child outlives a killed server, with files of it open."""
+    life.call("BGREWRITEAOF")
+    wait_until(lambda: life.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
+    data = damaged.damaged(tmp_path / "data", server)
+    before = damaged.contents(data)
+    done = damaged.repair(data, server)
+    assert done.done
+    assert done.plan.before == {"bull:mails": {"wait": 6}}
+    assert done.plan.after == {"bull:mails": {"active": 1, "completed": 2, "wait": 4}}
+    assert damaged.contents(copies(data)[0]) == before
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("LRANGE", "bull:mails:wait", 0, -1) == (b"7", b"6", b"5", b"4")
+        assert life.call("LRANGE", "bull:mails:active", 0, -1) == (b"3",)
+        assert life.call("ZRANGE", "bull:mails:completed", 0, -1) == (b"1", b"2")
+        assert life.call("HGET", "bull:mails:7", "data") == b"{}"
+        assert life.call("INCR", "bull:mails:id") == 1_000_008
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("GET", "bull:mails:id") == b"1000008", "what is written later is kept"
+
+
+def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
+    """Make a folder whose base holds keys, and return the base."""
+    damaged.folder(path, server, b"")
+    with start_server(path, "--appendonly", "yes", server=server) as life:
+        life.call_all(("SET", f"key{number}", f"value {number} " * 9) for number in range(keys))
+        rewrite(life)
+        life.call("SET", "since", "1")
+        life.kill()
+    (path / "server.log").unlink()
+    (base,) = (path / PARTS).glob("*.base.rdb")
+    return base
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_corrects_one_wrong_command_byte(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server, flipped(WHOLE, len(HEAD) + 20))
+    plan = damaged.repair(data, server).plan
+    assert plan.after["bull:mails"] == {"active": 1, "completed": 2, "wait": 4}
+    assert (plan.files[1].corrected, plan.losses.jobs) == (1, {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_corrects_one_wrong_base_bit(server, tmp_path):
+    base = with_base(tmp_path / "data", server)
+    whole = base.read_bytes()
+    base.write_bytes(flipped(whole, len(whole) // 2))
+    plan = damaged.repair(tmp_path / "data", server).plan
+    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 301})
+    assert damaged.repair(tmp_path / "data", server).plan.is_needed is False
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path):
+    base = with_base(tmp_path / "data", server)
+    whole = base.read_bytes()
+    middle = len(whole) // 2
+    base.write_bytes(whole[:middle] + bytes(512) + whole[middle + 512 :])
+    told = damaged.told(tmp_path / "data", "--yes")
+    lost = told["lost"]["keys_of_base"]["0"]
+    assert told["base"] == "salvaged"
+    assert 0 < lost < 40
+    with start_server(tmp_path / "data", "--appendonly", "yes", server=server) as life:
+        assert life.call("DBSIZE") == 301 - lost
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_commands_after_a_legacy_rdb_belong_to_the_base(server, tmp_path):
+    data = tmp_path / "data"
+    base = with_base(data, server)
+    first = data / PARTS / "appendonly.aof"
+    first.write_bytes(base.read_bytes() + SELECT + command(b"SET", b"behind", b"1"))
+    base.unlink()
+    text = (data / MANIFEST).read_text()
+    (data / MANIFEST).write_text(f"file appendonly.aof seq 1 type b\n{text.partition(chr(10))[2]}")
+    before = damaged.contents(data)
+    assert damaged.repair(data, server).plan.is_needed is False
+    assert damaged.contents(data) == before
+    with first.open("ab") as file:
+        file.write(b"*3\r\n$3\r\nSET\r\n\xff\xff\xff\xff" + command(b"SET", b"last", b"1"))
+    assert damaged.repair(data, server).plan.keys_after == {0: 303}
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("DBSIZE") == 303
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_copy_made_during_a_rewrite_keeps_all_data(server, tmp_path):
+    data = tmp_path / "data"
+    with_base(data, server)
+    old = damaged.contents(data)
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        rewrite(life)
+        life.kill()
+    manifest = (data / MANIFEST).read_bytes()
+    shutil.rmtree(data)
+    (data / PARTS).mkdir(parents=True)
+    for name, content in old.items():
+        (data / name).write_bytes(content)
+    (data / MANIFEST).write_bytes(manifest)
+    assert damaged.repair(data, server).plan.keys_after == {0: 301}
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
+    keys = (
+        command(b"SET", b"cart:42:id", b"17")
+        + command(b"HSET", b"cart:42:7", b"data", b"apples")
+        + command(b"RPUSH", b"cart:wait", b"7", b"8")
+    )
+    broken = b"*3\r\n$3\r\nSET\r\n\xff\xff\xff"
+    data = damaged.folder(tmp_path / "data", server, SELECT + broken + keys)
+    plan = damaged.repair(data, server).plan
+    assert plan.resolutions == ()
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("GET", "cart:42:id") == b"17"
+        assert life.call("LRANGE", "cart:wait", 0, -1) == (b"7", b"8")
+        assert life.call("DBSIZE") == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ONE)
+def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
+    queues = [
+        unit(*(command(*(word.replace(b"mails", b"q%d" % n) for word in words)) for words in ADDED))
+        for n in range(200)
+    ]
+    broken = b"*3\r\n$3\r\nSET\r\n\xff\xff\xff"
+    text = SELECT + b"".join(queues[:100]) + broken + b"".join(queues[100:])
+    data = damaged.folder(tmp_path / "data", server, text)
+    answer = sturdis("repair", str(data), "--dry-run")
+    assert len(answer.stdout.splitlines()) < 30, answer.stdout
+    assert "in 200 queues" in answer.stdout
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_rebuilds_lost_manifest(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server)
+    (data / MANIFEST).unlink()
+    assert "is missing" in damaged.told(data, "--yes")["manifest"]
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("ZCARD", "bull:mails:completed") == 2
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_reports_lost_base(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server)
+    (data / BASE).unlink()
+    assert damaged.told(data, "--yes")["base"] == "lost"
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("ZCARD", "bull:mails:completed") == 2
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_repairs_torn_earlier_increment(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server, HEAD + LOST[:-4])
+    second = "appendonly.aof.2.incr.aof"
+    (data / PARTS / second).write_bytes(HEAD[:23] + REST)
+    with (data / MANIFEST).open("a") as file:
+        file.write(f"file {second} seq 2 type i\n")
+    plan = damaged.repair(data, server).plan
+    assert plan.after["bull:mails"] == {"active": 1, "completed": 2, "wait": 4}
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1") + b"X")
+    for number, key in ((2, b"b"), (3, b"c"), (4, b"d")):
+        name = f"appendonly.aof.{number}.incr.aof"
+        (data / PARTS / name).write_bytes(SELECT + command(b"SET", key, b"1"))
+        with (data / MANIFEST).open("a") as file:
+            file.write(f"file {name} seq {number} type i\n")
+    damaged.repair(data, server)
+    assert not [path for path in data.rglob("*") if path.is_symlink()]
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("DBSIZE") == 4
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_intact_folder_is_untouched(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server)
+    before = {one: one.stat() for one in data.rglob("*") if one.is_file()}
+    answer = sturdis("repair", str(data))
+    assert (answer.returncode, answer.stdout.split(" in ")[0]) == (0, "nothing to repair")
+    after = {one: one.stat() for one in data.rglob("*") if one.is_file()}
+    assert {one: (stat.st_mtime_ns, stat.st_ino) for one, stat in before.items()} == {
+        one: (stat.st_mtime_ns, stat.st_ino) for one, stat in after.items()
+    }
+    assert copies(data) == []
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
+    data = damaged.damaged(tmp_path / "data", server)
+    before = damaged.contents(tmp_path)
+    answer = sturdis("repair", str(data), "--dry-run")
+    assert answer.returncode == 0
+    assert "transactions after the damage are kept" in answer.stdout
+    assert "wait                     6       4" in answer.stdout
+    assert "after processing the command 'exec' (4 times)" in answer.stdout
+    assert damaged.contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_changes_nothing_without_confirmation(server, tmp_path):
+    data = damaged.damaged(tmp_path / "data", server)
+    before = damaged.contents(tmp_path)
+    assert sturdis("repair", str(data)).returncode == 2
+    assert run.repair(data, agree=lambda _plan: False, server=server).done is False
+    assert damaged.contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
+    once = fetch(1) + complete(1)
+    data = damaged.folder(tmp_path / "data", server, HEAD + once + once)
+    done = damaged.repair(data, server)
+    assert (done.done, done.plan.duplicates) == (True, 2)
+    assert done.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_up_starts_on_repaired_data(server, tmp_path):
+    with running("--data", str(tmp_path / "data")) as up:
+        for number in range(5):
+            up.cli("set", f"key{number}", "v" * 50)
+    path = tmp_path / "data" / INCREMENT
+    content = path.read_bytes()
+    at = content.index(b"key1") - 6
+    path.write_bytes(damaged.broken(content, at))
+    assert damaged.told(tmp_path / "data", "--yes")["done"] is True
+    with running("--data", str(tmp_path / "data")) as up:
+        assert int(up.cli("dbsize")) == 4
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_job_without_payload_reaches_no_worker(server, tmp_path):
+    lost = add(7)
+    late = unit(command(b"HSET", b"bull:mails:7", b"priority", b"0"), add(8)[15:-14])
+    back = unit(command(b"LPUSH", b"bull:mails:wait", b"7"), command(b"SET", b"x", b"1"))
+    data = damaged.folder(
+        tmp_path / "data", server, HEAD + damaged.broken(lost, 0) + late + back
+    )  # fmt: skip
+    plan = damaged.repair(data, server).plan
+    assert plan.undecided == ("bull:mails:7: its data is lost",)
+    assert plan.after["bull:mails"] == {"orphaned": 1, "wait": 7}
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_the_copy_can_be_kept_elsewhere(server, tmp_path):
+    data = damaged.damaged(tmp_path / "data", server)
+    before = damaged.contents(data)
+    assert damaged.told(data, "--yes", "--keep", str(tmp_path / "kept"))["done"] is True
+    assert damaged.contents(tmp_path / "kept") == before
+    assert copies(data) == []
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_empty_increment_needs_no_repair(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server)
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        rewrite(life)
+        life.kill()
+    assert [one for one in (data / PARTS).glob("*.incr.aof") if one.stat().st_size == 0]
+    assert not damaged.repair(data, server).plan.is_needed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
+    data = tmp_path / "data"
+    words = ("--appendonly", "yes", "--aof-timestamp-enabled", "yes")
+    with start_server(data, *words, server=server) as life:
+        life.call("RPUSH", "list", "old")
+        before = (data / INCREMENT).read_bytes()
+        life.call("BGREWRITEAOF")
+        wait_until(lambda: not (data / INCREMENT).exists(), "the rewrite")
+        life.call("RPUSH", "list", "new")
+        life.kill()
+    second, third = (data / PARTS / f"appendonly.aof.{n}.incr.aof" for n in (2, 3))
+    second.rename(third)
+    second.write_bytes(re.sub(rb"#TS:[0-9]+", b"#TS:1700000000", before))
+    (data / MANIFEST).unlink()
+    plan = damaged.repair(data, server).plan
+    assert f"left out, as the base is newer: {second.name}" in plan.manifest
+    with start_server(data, *words, server=server) as life:
+        assert life.call("LRANGE", "list", 0, -1) == (b"old", b"new")
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
+    data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1"))
+    base, first = data / BASE, data / INCREMENT
+    base.rename(base.with_name("appendonly.aof.2.base.rdb"))
+    first.rename(first.with_name("appendonly.aof.2.incr.aof"))
+    (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")
+    (data / MANIFEST).unlink()
+    (told,) = damaged.told(data, "--dry-run")["undecided"]
+    assert told.startswith("appendonly.aof.2.incr.aof: kept, although the base may")
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
+    """It reads a number and ignores what follows it in the line: a plain start loses nothing."""
+    at = HEAD.rindex(b"\r\n$5\r\nHMSET")
+    data = damaged.folder(tmp_path / "data", server, HEAD[:at] + b"\xffxyz" + HEAD[at:])
+    plan = damaged.repair(data, server).plan
+    assert sum(file.corrected for file in plan.files) == 1
+    assert not plan.resolutions
+    with start_server(data, "--appendonly", "yes", server=server) as life:
+        assert life.call("HGET", "bull:mails:6", "data") == b"{}"
+        assert life.call("GET", "bull:mails:id") == b"6"
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_the_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
+    text = SELECT + add(1) + add(2)[:-30] + bytes(30 + len(add(3))) + add(4)
+    data = damaged.folder(tmp_path / "data", server, text)
+    plan = sturdis("repair", str(data), "--dry-run", "--server", server).stdout
+    assert "bull:mails: at least 1 jobs" in plan
+    assert "bull:mails: 1 if truncated, 2 repaired" in plan

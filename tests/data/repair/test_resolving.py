@@ -1,0 +1,171 @@
+import pytest
+
+from sturdis.data.repair import jobs, plan
+from sturdis.data.repair.jobs import (
+    HASH_FIELDS,
+    REMOVED,
+    Job,
+    JobLastSeen,
+    QueueJobs,
+    QueueSurvey,
+    Resolved,
+    resolve,
+    state_by_hash,
+)
+from sturdis.model.bullmq.keys import Numbers
+from sturdis.model.bullmq.queues import SPARE_IDS
+
+pytestmark = pytest.mark.pure
+
+BASE = b"bull:mails"
+
+
+def queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str = "",
+          **states: str) -> QueueJobs:  # fmt: skip
+    """Give a queue; ids are one letter each, and states named with `_` for `-`."""
+    ids = {part.replace("_", "-").encode(): _ids(some) for part, some in states.items()}
+    known = frozenset(_ids(hashes)).union(*ids.values()) if hashes != "none" else frozenset()
+    by_hash = dict.fromkeys(known, JobLastSeen(b"active" if started else b"wait"))
+    return QueueJobs(0, BASE, ids, known, frozenset(_ids(without)), by_hash, counter)
+
+
+def _ids(some: str) -> tuple[bytes, ...]:
+    return tuple(one.encode() for one in some)
+
+
+def resolved(
+    now: QueueJobs,
+    told: dict[str, JobLastSeen] | None = None,
+    before: QueueJobs | None = None,
+    lost: bytes = b"",
+) -> Resolved:
+    known = {Job(0, BASE, one.encode()): where for one, where in (told or {}).items()}
+    earlier = QueueSurvey((before,), {0: 1}) if before else None
+    named = {base: Numbers.of(ids) for base, ids in plan.named_ids([lost], [BASE]).items()}
+    return resolve(earlier, QueueSurvey((now,), {0: 1}), known, named)
+
+
+def commands(found: Resolved) -> list[str]:
+    return [str(one).replace("bull:mails:", "") for one in found.commands]
+
+
+def test_counter_is_raised_above_every_id_found():
+    assert commands(resolved(queue(5, wait="7"))) == [f"INCRBY id {SPARE_IDS + 2}"]
+    for lost in (b"XX$12\r\nbull:mails:40\r\nXX", b"bull:mails:40:lock", b'{"k":"bull:mails:40"}'):
+        assert commands(resolved(queue(5), lost=lost)) == [f"INCRBY id {SPARE_IDS + 35}"]
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [b"$43\r\nbull:mails:366082767759454c8e61f2ab9d0c7713\r\n", b"bull:mails:3660827\0\0",
+     b"bull:mails:366082", b"bull:others:40\r\n", b"bull:mails:40-x\r\n"],
+)  # fmt: skip
+def test_partial_id_does_not_raise_the_counter(lost):
+    assert resolved(queue(5), lost=lost) == resolved(queue(5))
+
+
+def test_implausible_id_is_reported_and_ignored():
+    below, beyond = 10**13 - 1, 10**13
+    high = QueueJobs(0, BASE, {}, frozenset((b"%d" % beyond,)), frozenset(), {}, 5)
+    for found in (
+        resolved(queue(5), lost=b"bull:mails:%d\r\n" % beyond),
+        resolved(high, before=high),
+    ):
+        assert commands(found) == [f"INCRBY id {SPARE_IDS}"]
+        (told,) = found.undecided
+        assert told.startswith(f"bull:mails: the number {beyond} is named as an id")
+    found = resolved(queue(5), lost=b"bull:mails:%d\r\n" % below)
+    assert (commands(found), found.undecided) == ([f"INCRBY id {below - 5 + SPARE_IDS}"], ())
+
+
+def test_job_in_two_states_follows_its_last_unit():
+    found = resolved(queue(wait="a", active="a"), {"a": JobLastSeen(b"wait")})
+    assert commands(found)[:-1] == ["LREM active 1 a"]
+
+
+def test_job_in_two_states_defaults_to_the_later_state():
+    assert commands(resolved(queue(wait="a", completed="a")))[:-1] == ["LREM wait 1 a"]
+
+
+@pytest.mark.parametrize("finished", ["completed", "failed"])
+@pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
+@pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
+def test_finished_job_stays_finished(finished, pending, told):
+    found = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
+    removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
+    assert commands(found)[:-1] == [removal]
+    assert found.undecided[0].startswith(f"bull:mails:a: it stays in {finished}")
+
+
+def test_removes_duplicate_list_entry():
+    assert commands(resolved(queue(wait="aba")))[:-1] == ["LREM wait 1 a"]
+
+
+def test_job_moves_to_the_state_of_its_last_unit():
+    found = resolved(queue(wait="a"), {"a": JobLastSeen(b"delayed", b"77")})
+    assert commands(found)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
+
+
+def test_a_job_that_waits_in_a_paused_queue_stays_there():
+    assert commands(resolved(queue(paused="a"), {"a": JobLastSeen(b"wait")}))[:-1] == []
+
+
+def test_a_job_that_was_removed_leaves_its_state():
+    found = resolved(queue(completed="a"), {"a": JobLastSeen(REMOVED)})
+    assert commands(found)[:-1] == ["ZREM completed a"]
+
+
+def test_removes_id_without_a_hash():
+    assert commands(resolved(queue(hashes="none", wait="ab")))[:-1] == [
+        "LREM wait 1 a", "LREM wait 1 b",
+    ]  # fmt: skip
+
+
+def test_marker_is_not_a_job():
+    now = QueueJobs(0, BASE, {b"wait": (b"0:0",)}, frozenset(), frozenset(), {}, 9)
+    assert commands(resolved(now))[:-1] == []
+
+
+def test_job_without_payload_reaches_no_worker():
+    found = resolved(queue(wait="a", without="a"))
+    assert commands(found)[:-1] == ["LREM wait 1 a"]
+    assert found.undecided == ("bull:mails:a: its data is lost",)
+
+
+def test_unstarted_orphan_becomes_waiting():
+    assert commands(resolved(queue(hashes="a")))[:-1] == ["LPUSH wait a"]
+
+
+def test_started_orphan_becomes_active():
+    assert commands(resolved(queue(hashes="a", started="a")))[:-1] == ["LPUSH active a"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "options", "state"),
+    [
+        ({"delay": b"5000"}, {}, JobLastSeen(b"delayed", b"%d" % (6000 << 12))),
+        ({"priority": b"3"}, {}, JobLastSeen(b"wait")),
+        ({"priority": b"3"}, {"has_priorities": True}, JobLastSeen(b"prioritized", b"12884901888")),
+        ({"processedOn": b"9"}, {}, JobLastSeen(b"active")),
+        ({}, {"waits": True}, JobLastSeen(b"waiting-children", b"1000")),
+        ({"processedOn": b"9", "finishedOn": b"10"}, {}, JobLastSeen(b"failed", b"10")),
+        ({"finishedOn": b"10", "returnvalue": b"0"}, {}, JobLastSeen(b"completed", b"10")),
+    ],
+)  # fmt: skip
+def test_infers_state_from_the_job_hash(fields, options, state):
+    known = {b"timestamp": b"1000", **{name.encode(): value for name, value in fields.items()}}
+    values = [known.get(name) for name in HASH_FIELDS]
+    assert state_by_hash(values, **{"waits": False, "has_priorities": False, **options}) == state
+
+
+def test_ignores_job_orphaned_before_the_damage():
+    assert commands(resolved(queue(hashes="a"), before=queue(hashes="a")))[:-1] == []
+
+
+@pytest.mark.parametrize("job_id", [b"7", b"repeat:tick:1700000000000", b"order:7:wait"])
+def test_tracks_jobs_with_any_id(job_id):
+    key, job = BASE + b":" + job_id, Job(0, BASE, job_id)
+    fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
+    assert dict(jobs.told(0, fetched))[job].state == b"active"
+    deleted = dict(jobs.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
+    assert {one: last.state for one, last in deleted.items() if one.base == BASE} == {job: b""}

@@ -1,0 +1,116 @@
+"""Keys of a damaged RDB whose database is not certain."""
+
+import pytest
+
+from sturdis.data.repair import snapshots
+from sturdis.data.repair.snapshots import BaseState
+from sturdis.model.rdb import checksum, databases
+from sturdis.model.rdb.placement import Evidence
+from tests.model.rdb.damaging import dice
+
+pytestmark = pytest.mark.pure
+
+END = b"\xff" + bytes(8)
+
+
+def string(text: str) -> bytes:
+    return bytes((len(text),)) + text.encode()
+
+
+def keys(database: int, value: str, *names: str) -> bytes:
+    """Write a database of strings."""
+    head = bytes((0xFE, database, 0xFB, len(names), 0))
+    return head + b"".join(b"\0" + string(name) + string(value) for name in names)
+
+
+def damaged(*, others: str) -> bytes:
+    """Make an RDB of two databases in which the beginning of the second is wrong."""
+    first = keys(0, "of A", *(f"bull:orders:{n}" for n in range(20)))
+    second = keys(2, "of B", *(f"{others}:{n}" for n in range(30)))
+    return b"REDIS0010" + first + b"\xf9" * 60 + second[60:] + END
+
+
+def kept(text: bytes, written: dict[int, str], stated=None) -> dict[tuple[int, str], int]:
+    """Count the keys that are kept, by database and customer. `written`: a key of each database."""
+    evidence = Evidence({db: [key.encode()] for db, key in written.items()}, stated)
+    found = snapshots.settled(text, snapshots.take_apart(text), written, evidence=evidence).found
+    assert found is not None
+    counted: dict[tuple[int, str], int] = {}
+    for run in found.runs:
+        for record in databases.keys(text, run):
+            place = run.database, text[record.start : record.end][-1:].decode("latin-1")
+            counted[place] = counted.get(place, 0) + 1
+    return counted
+
+
+ORDER = "bull:orders:99"
+
+
+def test_unplaced_keys_go_to_the_database_where_later_writes_have_their_queue():
+    found = kept(damaged(others="bull:orders"), {0: ORDER, 2: ORDER})
+    assert found == {(0, "A"): 20, (2, "B"): found[2, "B"]}
+    assert found[2, "B"] > 20
+
+
+@pytest.mark.parametrize(
+    "written",
+    [{}, {0: ORDER}, {2: "cache:page:1"}, {2: ORDER, 3: ORDER}],
+    ids=["no writes", "only the first database", "other keys", "two databases"],
+)
+def test_keys_are_left_out_without_evidence_of_one_database(written):
+    assert kept(damaged(others="bull:orders"), written) == {(0, "A"): 20}
+
+
+def test_queues_of_the_same_name_are_not_mixed():
+    text = damaged(others="bull:orders")
+    for unknown in (text, text.replace(b"\xfb\x14\0", b"")):
+        for seen in ((0,), (0, 2), (0, 2, 3)):
+            for stated in (None, 0):
+                found = kept(unknown, dict.fromkeys(seen, ORDER), stated)
+                assert (0, "B") not in found
+                assert found[0, "A"] >= 19
+
+
+def test_user_can_specify_the_database():
+    assert kept(damaged(others="bull:mails"), {}, stated=5)[5, "B"] > 20
+
+
+def test_a_database_with_the_same_keys_does_not_complete_the_one_before():
+    names = [f"bull:orders:{n}" for n in range(20)]
+    first = keys(0, "of A", *names[:-1]) + b"\0" + string(names[-1]) + string("of A")
+    second = keys(2, "of A", *names[:-1]) + b"\0" + string(names[-1]) + string("of B")
+    first = first.replace(b"\xfb\x13", b"\xfb\x14")
+    text = b"REDIS0010" + first[:-15] + b"\xf9" * 60 + second[45:] + END
+    assert (0, "B") not in kept(text, {})
+
+
+def test_the_specified_database_does_not_merge_two_parts():
+    first = keys(0, "of A", *(f"bull:mails:{n}" for n in range(20)))
+    second = keys(3, "of B", *(f"bull:orders:{n}" for n in range(30)))
+    text = b"REDIS0010" + b"\xf9" * 60 + first[60:] + b"\xf9" * 60 + second[60:] + END
+    assert [*kept(text, {}, stated=0)] == [(0, "A")]
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_no_key_changes_its_database(seed):
+    rnd = dice(seed)
+    customers = dict(zip(sorted(rnd.sample(range(6), rnd.randint(1, 3))), "ABC", strict=False))
+    text, written = b"REDIS0010", {}
+    for database, customer in customers.items():
+        queue = rnd.choice(("bull:orders", f"bull:only-{customer}"))
+        names = (f"{queue}:{number}" for number in range(rnd.randint(10, 60)))
+        text += keys(database, f"of {customer}", *names)
+        if rnd.random() < 0.5:
+            written[database] = f"{queue}:99"
+    at, size = rnd.randrange(len(text)), rnd.choice((20, 100))
+    text = text[:at] + b"\xf9" * len(text[at : at + size]) + text[at + size :] + END
+    assert {place for place in kept(text, written) if place[1] in "ABC"} <= customers.items()
+
+
+def test_intact_snapshot_is_unchanged():
+    text = b"REDIS0010" + keys(0, "of A", "a", "b") + END
+
+    found = snapshots.examine(text, checksum.verify(text))
+    assert (found.state, found.end, b"".join(found.chunks(text))) == (
+        BaseState.WHOLE, len(text), text,
+    )  # fmt: skip

@@ -1,0 +1,26 @@
+import pytest
+
+from sturdis.data.repair.jobs import QueueJobs, QueueSurvey
+
+pytestmark = pytest.mark.pure
+
+BASE = b"bull:mails"
+
+
+def survey(*ids: bytes, counter: int = 7) -> QueueSurvey:
+    queue = QueueJobs(0, BASE, {b"wait": ids}, frozenset(ids), frozenset(), {}, counter)
+    return QueueSurvey((queue,), {0: 1})
+
+
+def test_job_in_one_state_is_not_damage():
+    assert list(survey(b"7", b"6").doubled()) == []
+    assert list(survey(b"90001", counter=1).doubled()) == [], "an id of its own"
+
+
+def test_reports_id_that_would_be_reused():
+    assert list(survey(b"7", b"8").taken()) == ["the next new job would overwrite bull:mails:8"]
+    assert list(survey(b"7", b"90001").taken()) == []
+
+
+def test_job_listed_twice_is_one_job():
+    assert list(survey(b"7", b"7").doubled()) == ["bull:mails:7 (wait, wait)"]

@@ -1,0 +1,196 @@
+"""The history of each job, read from the stream, agrees with a ledger of what really happened.
+
+`Application` is a stand-in that emits the writes of BullMQ 6's scripts;
+test_restore_queue.py runs the real ones.
+"""
+
+import random
+
+import pytest
+
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import Policy
+from sturdis.access.redis.client import packed
+from sturdis.data.archive.layout import Segment, SegmentHead
+from sturdis.data.archive.stream.loss import deletions
+from sturdis.data.archive.stream.loss.deletions import Detector
+from sturdis.data.archive.stream.parsing import StreamCommand, Unit, commands, units
+from sturdis.data.restore.queues.history import History
+from sturdis.data.restore.queues.lost_jobs import LostJobs
+from sturdis.model.bullmq.queues import Queue
+
+pytestmark = pytest.mark.pure
+
+BASE = "bull:mails"
+PARTS = ("", ":logs", ":dependencies", ":processed", ":failed", ":unsuccessful")
+
+
+def key(suffix):
+    return f"{BASE}:{suffix}"
+
+
+class Application:
+    """Jobs are (id, timestamp); the timestamp is unique, and is the job's data too."""
+
+    def __init__(self, seed):
+        self.random, self.units, self.accidents = random.Random(seed), [], []  # noqa: S311
+        self.clock = self.counter = 0
+        self.waiting, self.active, self.completed = [], [], []
+        self.lost, self.removed = {}, set()
+
+    def emit(self, *unit):
+        self.clock += 10_000
+        words = [[str(word).encode() for word in command] for command in unit]
+        writes = [(0, command[0], command) for command in words]
+        self.units.append(Unit("ab" * 20, len(self.units), self.clock, writes))
+
+    def event(self, name, job=("",)):
+        return "XADD", key("events"), "1-0", "event", name, "jobId", job[0]
+
+    def delete(self, jobs):
+        return [("DEL", *(key(job[0] + part) for part in PARTS)) for job in jobs]
+
+    def put(self, job, *more, push="LPUSH"):
+        self.waiting.insert(len(self.waiting) if push == "LPUSH" else 0, job)
+        content = ("HMSET", key(job[0]), "data", job[1], "timestamp", job[1])
+        self.emit(*more, content, (push, key("wait"), job[0]))
+
+    def add(self):
+        self.counter += 1
+        job, push = (str(self.counter), self.clock), self.random.choice(["LPUSH"] * 3 + ["RPUSH"])
+        self.put(job, ("INCR", key("id")), self.event("added", job), push=push)
+
+    def start(self):
+        if self.waiting:
+            self.active.append(job := self.waiting.pop(0))
+            move = ("RPOPLPUSH", key("wait"), key("active"))
+            self.emit(move, ("HMSET", key(job[0]), "processedOn", self.clock))
+
+    def finish(self):
+        if self.active:
+            job = self.active.pop(0)
+            end = self.delete([job])
+            if self.random.random() < 0.5:
+                self.completed.append(job)
+                end = [("ZADD", key("completed"), self.clock, job[0])]
+            self.emit(("LREM", key("active"), -1, job[0]), *end, self.event("completed", job))
+
+    def remove(self):
+        if self.waiting:
+            job = self.waiting.pop(self.random.randrange(len(self.waiting)))
+            self.removed.add(job[1])
+            self.emit(("LREM", key("wait"), 1, job[0]), *self.delete([job]), self.event("removed"))
+
+    def restore(self):
+        """Another run puts a lost job back, under a new id."""
+        if waiting := [job for job, state in self.lost.items() if state == "waiting"]:
+            del self.lost[job := self.random.choice(waiting)]
+            self.put((job[0] if "-" in job[0] else f"{job[0]}-{job[1]}", job[1]))
+
+    def lose(self, kind, **states):
+        self.accidents.append(kind)
+        for state, jobs in states.items():
+            self.lost |= dict.fromkeys(jobs, state)
+            jobs.clear()
+
+    def drain(self):
+        if self.waiting:
+            self.emit(*self.delete(self.waiting), ("LTRIM", key("wait"), len(self.waiting), -1))
+            self.lose("drain", waiting=self.waiting)
+
+    def clean(self):
+        if self.completed:
+            ids = [job[0] for job in self.completed]
+            end = ("ZREM", key("completed"), *ids), self.event("cleaned")
+            self.emit(*self.delete(self.completed), *end)
+            self.lose("clean", completed=self.completed)
+
+    def obliterate(self):
+        self.emit(("HSET", key("meta"), "paused", 1), self.event("paused"))
+        for job in (*self.active, *self.completed, *self.waiting):
+            lock = [("DEL", key(f"{job[0]}:lock"))] if job in self.active else []
+            self.emit(*lock, *self.delete([job]), ("LTRIM", key("wait"), 1, -1))
+        self.emit(("DEL", *map(key, ("events", "delay", "id", "meta"))))
+        self.lose_all("obliterate")
+
+    def flush(self):
+        self.emit(("FLUSHALL",))
+        self.lose_all("flushall")
+
+    def lose_all(self, kind):
+        self.lose(kind, waiting=self.waiting, failed=self.active, completed=self.completed)
+        self.counter = 0
+
+
+def follow(stream, policy):
+    history, detector = History(undo_removals=policy.removed), Detector([BASE.encode()])
+    for unit in stream:
+        writes = detector.by_queue(unit).get((0, BASE.encode()), [])
+        match detector.deletions(unit):
+            case [deletion]:
+                history.delete(deletion.kind, writes, unit.time_ms)
+            case []:
+                history.write(writes)
+    lost = LostJobs(Queue("bull", "mails"), history, policy)
+    return history, [line for line in lost.lines(None, "name") if isinstance(line, JobLine)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_seed", [0, 100])
+def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
+    weights = {"add": 30, "start": 14, "finish": 12, "remove": 3, "restore": 6}
+    weights |= {"drain": 1, "clean": 1, "obliterate": 1, "flush": 1}
+    for seed in range(first_seed, first_seed + 100):
+        app = Application(seed)
+        for step in app.random.choices([*weights], [*weights.values()], k=120):
+            getattr(app, step)()
+        history, lines = follow(app.units, Policy())
+        found = sorted((int(line.fields["data"]), line.state) for line in lines)
+        assert found == sorted((job[1], state) for job, state in app.lost.items()), seed
+        assert len({line.id for line in lines}) == len(lines), seed
+        removed = {int(one.job.timestamp) for one in history.losses if one.fate == "removed"}
+        assert removed == app.removed, seed
+        kinds = [event.kind for event in deletions.events(app.units, Detector())]
+        assert [kind for kind in kinds if kind != "remove"] == app.accidents, seed
+
+
+def test_drained_jobs_return_in_their_order():
+    app = Application(1)
+    for _ in range(30):
+        app.add()
+    order = [job[0] for job in app.waiting]
+    app.drain()
+    _history, lines = follow(app.units, Policy())
+    assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]
+
+
+def test_unit_offsets_are_valid_restore_points():
+    value = b"*1\r\n$4\r\nEXEC\r\n" * 2_000
+    select = packed(("SELECT", 3))
+    stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]
+    body = select + b"".join(map(packed, stream))
+    head = SegmentHead(1, "ab", 500, 500 + len(body) - len(select), 1, 0, "", len(body))
+    found = [(unit.offset, unit.writes[0][:2]) for unit in units(Segment(head, body, ""))]
+    writes = [one for one in commands(body) if one.name in (b"SET", b"DEL")]
+    assert found == [(500 + one.start - len(select), (one.db, one.name)) for one in writes]
+
+
+@pytest.mark.parametrize(
+    ("command", "names_it"),
+    [
+        ("HSET bull:mails:25 name a", True),
+        ("DEL bull:mails:24 bull:mails:25:logs", True),
+        ("ZADD bull:mails:delayed 7 25", True),
+        ("SREM bull:other:1:dependencies bull:mails:25", True),
+        ("XADD bull:mails:events MAXLEN ~ 9 1-0 event added jobId 25", True),
+        ("HSET bull:mails:26 data 14:25:03 delay 25", False),
+        ("ZADD bull:mails:delayed 25 7", False),
+        ("LTRIM bull:mails:wait 25 -1", False),
+        ("RPUSH bull:mails:7:logs 25", False),
+        ("XADD bull:mails:events 1-0 event progress jobId 7 data 25", False),
+        ("HSET bull:mails:order:25 name a", False),
+    ],
+)
+def test_matches_jobs_by_key_or_member_and_never_by_value(command, names_it):
+    found = StreamCommand(0, 0, tuple(command.encode().split()))
+    assert found.names_job(b"25", b"mails") is names_it

@@ -1,0 +1,60 @@
+"""`up --archive` and `restore --replace` refuse an archive whose latest point is damaged."""
+
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from sturdis.data.archive import layout
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.segments import read_object
+from sturdis.data.archive.stores.opening import open_store
+from tests.support.archives import SETTINGS, archiving, wait_until_stored
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+PROGRAM = Path(sys.executable).with_name("sturdis")
+
+
+def truncate_segment(archive, key):
+    store = open_store(str(archive))
+    (chain,) = layout.chains(store.objects())
+    for stored in chain.segments:
+        if any(key in one.body for one in read_object(store, chain, stored)):
+            path = archive / chain.segment(stored)
+            path.write_bytes(path.read_bytes()[:-4])
+
+
+@pytest.mark.slow
+def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
+    data, archive = tmp_path / "data", tmp_path / "archive"
+    up = ("up", "--port", "0", "--metrics-port", "0", "--data", data, "--archive", archive, "--")
+    script = 'set -e; "$0" cli wait 1 0; "$0" cli set lost 1'
+    assert sturdis(*map(str, (*up, "sh", "-c", script, PROGRAM))).returncode == 0
+    truncate_segment(archive, b"lost")
+    shutil.rmtree(data)
+    refused = sturdis(*map(str, up), "true")
+    assert error_code(refused) == "archive.moment"
+    advice = refused.stderr.partition("do:  sturdis ")[2].partition("\n")[0]
+    assert sturdis(*shlex.split(advice)).returncode == 0
+    assert sturdis(*map(str, (*up, PROGRAM)), "cli", "exists", "lost").stdout.strip() == "0"
+
+
+def test_data_is_not_replaced_while_damage_would_prevent_the_undo(tmp_path):
+    archive = tmp_path / "archive"
+    live = start_server(tmp_path / "live", *SETTINGS)
+    with live as server, archiving(server, open_store(str(archive))) as archiver:
+        start = layout.shown_time(archiver.next(Followed).time_ms)
+        for key in ("first", "lost", "last"):
+            server.call("SET", key, 1)
+            wait_until_stored(server)
+        truncate_segment(archive, b"lost")
+        sturdis("archive", "verify", str(archive))
+        into = ("--into", f"redis://{LOOPBACK}:{server.port}", "--replace", "--yes")
+        refused = sturdis("restore", str(archive), "--to", start, *into)
+        assert "is damaged" in refused.stderr
+        assert server.call("DBSIZE") == 3

@@ -1,0 +1,252 @@
+"""Archives of Redis 7.4 and later are proven and restored with the embedded server alone."""
+
+import json
+import os
+import shutil
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from sturdis.data.archive import run as archive
+from sturdis.data.archive import segments
+from sturdis.data.archive.notices import Followed, Proven, RestoreLimited, SnapshotBegun
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer.maintenance import Policy, Round
+from sturdis.data.restore import prove, run
+from sturdis.data.restore.maintenance import maintain
+from sturdis.data.restore.plan import Latest
+from sturdis.data.restore.run import RestoreRequest
+from sturdis.errors import DataError
+from sturdis.model.address import Address
+from tests import matrix, tiers
+from tests.support import SUPPORT
+from tests.support.archives import SETTINGS, archiving, maintained, wait_until_stored
+from tests.support.contents import contents
+from tests.support.moves import url
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+NEWER = [matrix.BY_NAME[f"redis-{line}"] for line in ("7.4", "8.0", "8.8")]
+REDIS_88 = NEWER[-1]
+needs_redis_88 = pytest.mark.tier(REDIS_88.tier)
+
+LATER = 4_102_444_800_000
+LONG = "x" * 100
+
+WRITES = {
+    (7, 4): f"""
+        SET @text 1 PXAT {LATER}
+        RPUSH @list a b c
+        SADD @set 1 2 x
+        ZADD @scores 1.5 a 2 b
+        HSET @small a 1 b 2 c 3
+        HPEXPIREAT @small {LATER} NX FIELDS 2 a b
+        HPERSIST @small FIELDS 1 b
+        HSET @large a {LONG} b 2 c 3
+        HPEXPIREAT @large {LATER} FIELDS 1 a
+        HPEXPIREAT @large {LATER + 7} FIELDS 1 c
+        PEXPIREAT @large {LATER + 9}
+        XADD @stream 1-1 a 1
+        XADD @stream 2-1 a 2
+        XADD @stream MAXLEN ~ 100 3-1 a 3
+        XGROUP CREATE @stream readers 0
+        XREADGROUP GROUP readers ann COUNT 2 STREAMS @stream >""",
+    (8, 0): f"""
+        HSETEX @small FNX PXAT {LATER} FIELDS 1 d 4
+        HSETEX @small KEEPTTL FIELDS 1 d 5
+        HGETEX @small PXAT {LATER + 1} FIELDS 1 c
+        HGETDEL @large FIELDS 1 b""",
+    (8, 8): f"""
+        HSETEX @small FIELDS 1 e 6 PXAT {LATER}
+        HPEXPIREAT @small {LATER + 2} FIELDS 1 a GT
+        SET @text 2 IFNE 3 KEEPTTL
+        SET @gone 1
+        DELEX @gone
+        MSETEX 2 @first 1 @second 2 NX PXAT {LATER}
+        INCREX @counter BYINT 2
+        XADD @stream KEEPREF IDMP producer message * a 4
+        XADD @stream IDMP producer message * a 4
+        XNACK @stream readers FAIL IDS 1 2-1
+        XACKDEL @stream readers IDS 2 1-1 3-1
+        XADD @stream ACKED MAXLEN 1 * a 5""",
+}
+"""Commands by the release that has them; @ stands for a prefix."""
+
+
+def write(server, row, prefix):
+    lines = "".join(text for release, text in WRITES.items() if release <= row.release)
+    commands = [line.replace("@", prefix).split() for line in lines.splitlines() if line]
+    replies = server.call_all([("SELECT", 2), *commands])
+    assert "ErrorReply" not in repr(replies)
+    for name in ("small", "large", "stream"):
+        _selected, payload = server.call_all([("SELECT", 2), ("DUMP", prefix + name)])
+        assert server.call("RESTORE", f"{prefix}restored-{name}", 0, payload) == b"OK"
+
+
+@contextmanager
+def archived(row, folder, before=lambda _server: None):
+    """Yield a server and its store, with no server on PATH; `before` fills the snapshot."""
+    store = open_store(f"file://{folder}/store")
+    with start_server(folder / "live", *SETTINGS, server=row.server) as live:
+        before(live)
+        os.environ["PATH"] = ""  # the fixture `home` restores it
+        with archiving(live, store) as archiver:
+            archiver.next(Followed)
+            yield live, str(store)
+
+
+def fill_queue(node, server, name):
+    command = [node, SUPPORT / "undo.mjs", str(server.port), "bullmq"]
+    code = f"await fill('{name}')\n"
+    subprocess.run(command, input=code, text=True, check=True, capture_output=True)
+
+
+def restore_into(store, target):
+    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(NEWER))
+def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
+    with archived(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (live, store):
+        write(live, row, "stream:")
+        assert prove.prove(url(live), store, None).differences == ()
+        assert archive.status(store, url(live)).problems == ()
+        expected = contents(live)
+    with start_server(tmp_path / "twin", server=row.server) as twin:
+        restored = restore_into(store, twin)
+        assert contents(twin) == expected
+    assert ("stream:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
+    assert ("snapshot:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
+    run.restore(RestoreRequest(store, Latest()), tmp_path / "folder")
+    for program in (None, row.server):  # the files suit the archived release, too
+        with start_server(tmp_path / "folder", "--appendonly", "yes", server=program) as started:
+            assert contents(started) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("row", matrix.params(NEWER))
+def test_a_flush_of_queues_is_undone_beside_keys_of_any_type(row, tmp_path):
+    node = shutil.which(tiers.program("node"))
+
+    def fill(server, name):
+        fill_queue(node, server, name)
+        write(server, row, name)
+        server.call("VADD", f"{name}:vectors", "VALUES", 2, 1, 1, "a")  # unknown to Redis 7.4
+        server.call("ARSET", f"{name}:array", 0, "a")
+
+    def job_states(server):
+        parts = (b":wait", b":delayed", b":prioritized", b":completed", b":failed")
+        return {key: value for key, value in contents(server).items() if key[1].endswith(parts)}
+
+    with archived(row, tmp_path, lambda live: fill(live, "early")) as (live, store):
+        fill(live, "late")
+        expected = job_states(live)
+        live.call("FLUSHALL")
+        wait_until_stored(live)
+        missing = sturdis("archive", "missing", url(live), store)
+        assert missing.returncode == 1, missing.stderr
+        answer = sturdis("restore", store, "--all-queues", "--into", url(live), "--yes")
+        assert answer.returncode == 0, answer.stderr
+        assert len(expected) == 10
+        assert job_states(live) == expected
+
+
+@needs_redis_88
+def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
+    def fill(live):
+        live.call_all([("ARSET", "seats", 0, "a"), ("VADD", "faces", "VALUES", 2, 1, 1, "a")])
+
+    with archived(REDIS_88, tmp_path, fill) as (live, store):
+        live.call_all([("ARSET", "draft", 0, "a"), ("RENAME", "draft", "rows"), ("DEL", "seats")])
+        wait_until_stored(live)
+    with start_server(tmp_path / "twin", server=REDIS_88.server) as twin:
+        for place in (url(twin), str(tmp_path / "folder")):
+            answer = sturdis("restore", store, "--to", "latest", "--into", place, "--yes")
+            assert error_code(answer) == "data.newer_server"
+            assert "hold faces (module type vectorset), rows (array)\n" in answer.stderr
+            assert "redis-server=8.8" in answer.stderr
+        assert twin.call("DBSIZE") == 0
+        assert not (tmp_path / "folder").exists()
+        request = RestoreRequest(store, Latest(), REDIS_88.server)
+        run.restore_into(request, url(twin), lambda _plan: None)
+        assert twin.call("ARGET", "rows", 0) == b"a"
+
+
+@needs_redis_88
+def test_the_next_step_names_the_server_that_was_typed(tmp_path):
+    with archived(REDIS_88, tmp_path) as (live, store):
+        live.call("ARSET", "seats", 0, "a")
+        wait_until_stored(live)
+    folder, program = tmp_path / "folder", str(REDIS_88.server)
+    answer = sturdis("restore", store, "--into", str(folder), "--server", program, "--yes")
+    assert f"up --data {folder} --server {program}\n" in answer.stdout
+
+
+@needs_redis_88
+def test_the_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
+    with archived(REDIS_88, tmp_path) as (live, store):
+        live.call("XADD", "orders", "IDMPAUTO", "shop", "*", "item", 1)
+        wait_until_stored(live)
+    plan = sturdis("restore", store, "--to", "latest", "--dry-run").stdout
+    assert "records of XADD IDMP, which only Redis keeps, in orders" in plan
+
+
+@needs_redis_88
+def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
+    def problems():
+        wait_until_stored(live)
+        return " ".join(archive.status(store, url(live)).problems)
+
+    with archived(REDIS_88, tmp_path) as (live, store):
+        live.call("ARSET", "seats", 0, "a")
+        assert "seats (array)" in problems()  # before any proof
+        outcome = maintain(Round(store, Address(LOOPBACK, live.port), Policy(keep=0.001)))
+        assert "seats (array)" in outcome.obstacle
+        assert outcome.removed is None
+        with pytest.raises(DataError, match="only the queues"):
+            prove.prove(url(live), store, None)
+        assert "seats (array)" in problems()
+        assert "the last proof could not run: only the queues" in problems()
+        live.call("DEL", "seats")
+        assert prove.prove(url(live), store, None).differences == ()
+        assert problems() == ""
+
+
+@pytest.mark.slow
+@needs_redis_88
+def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path):
+    store = open_store(f"file://{tmp_path}/store")
+    with start_server(tmp_path / "live", *SETTINGS, server=REDIS_88.server) as live:
+        os.environ["PATH"] = ""
+        with maintained(url(live), store, Policy(every=0.2)) as next_notice:
+            assert isinstance(next_notice((RestoreLimited, SnapshotBegun)), SnapshotBegun)
+            next_notice(Followed)
+            write(live, REDIS_88, "")
+            assert next_notice(Proven).proof.differences == ()
+            next_notice(Followed)
+    assert len(segments.chains(store)) > 1
+
+
+@pytest.mark.tier(NEWER[1].tier)
+def test_server_on_path_without_a_module_still_restores_queues(tmp_path):
+    """The stream of a server with RedisJSON is stood in for by a renamed command."""
+    row, store = NEWER[1], open_store(f"file://{tmp_path}/store")
+    renamed = ("--rename-command", "HSET", "JSON.SET")
+    with (
+        start_server(tmp_path / "live", *SETTINGS, *renamed, server=row.server) as live,
+        archiving(live, store) as archiver,
+    ):
+        archiver.next(Followed)
+        live.call_all([("JSON.SET", "user", "$", json.dumps({})), ("RPUSH", "bull:mails:wait", 1)])
+        wait_until_stored(live)
+    os.environ["PATH"] = str(Path(row.server).parent)
+    restoring = run.Restoring(RestoreRequest(str(store), Latest()), lambda _step: None)
+    with run.as_it_was(restoring) as (fetched, scratch):
+        assert fetched.left_out == ("user (JSON document)",)
+        assert scratch.link.call("LLEN", "bull:mails:wait") == 1

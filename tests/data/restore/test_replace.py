@@ -1,0 +1,195 @@
+"""Replacing the data of a running server, and undoing that from its archive."""
+
+import contextlib
+import os
+import select
+import socket
+import subprocess
+import threading
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.restore import plan
+from sturdis.data.restore.replacing import replace_data
+from sturdis.data.restore.run import RestoreRequest, restore_into
+from sturdis.data.restore.transfer import KeyLog, Transfer
+from sturdis.errors import ArchiveError, TargetError
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.render import pod_scripts
+from sturdis.model.target import TargetRequest
+from tests.support.archives import SETTINGS, archiving, digest, wait_until_stored
+from tests.support.running import STURDIS, error_code
+from tests.support.servers import LOOPBACK, TcpProxy, start_server
+
+LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 1 end)"
+
+
+@contextlib.contextmanager
+def serving(folder, *settings):
+    folder.mkdir()
+    with (
+        start_server(folder, *SETTINGS, *settings) as server,
+        Link(Address(LOOPBACK, server.port)) as link,
+    ):
+        yield server, link
+
+
+@contextlib.contextmanager
+def followed(server, store):
+    with archiving(server, store) as archiver:
+        archiver.next(Followed)
+        yield
+
+
+def replaced(server, store, to, **options):
+    request = RestoreRequest(str(store), plan.parse_moment(str(to)))
+    target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
+    return replace_data(request, target, options.pop("agree", lambda _plan: True), **options)
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store((tmp_path / "archive").as_uri())
+
+
+def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
+        link.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
+        early, point = digest(server), wait_until_stored(server)
+        link.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
+        link.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
+        late = digest(server)
+        assert replaced(server, store, point, agree=lambda _plan: False).replaced_keys == 2
+        assert digest(server) == late
+        done = replaced(server, store, point)
+        assert (digest(server), link.call("FCALL", "old", 0)) == (early, 1)
+        assert len(link.call("FUNCTION", "LIST")) == 1
+        wait_until_stored(server)
+        replaced(server, store, done.undo)
+        assert (digest(server), link.call("FCALL", "new", 0)) == (late, 1)
+
+
+@pytest.mark.slow
+def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
+    settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
+    with serving(tmp_path / "live", *settings) as (server, link), followed(server, store):
+        link.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
+        link.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
+        point, told = wait_until_stored(server), []
+        link.call("SET", "newer", 1)
+        done = replaced(server, store, point, on_undo=told.append)
+        assert (done.empties_first, [done.undo]) == (True, told)
+        assert link.call("DBSIZE") == 2502
+        assert link.call("GET", "bull:q:id") == b"%d" % (7 + SPARE_IDS)
+        assert link.call("HGET", "bull:q:meta", "paused") == b"1"
+
+
+def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
+        wait_until_stored(server)
+        request, plans = RestoreRequest(str(store), plan.Latest()), []
+        with pytest.raises(TargetError) as refusal:
+            replace_data(request, TargetRequest(f"redis://{LOOPBACK}:{server.port}"), plans.append)
+        assert ("redis://USER@" in refusal.value.do, plans) == (True, [])
+        assert link.call("GET", "kept") == b"1"
+
+
+def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
+    def interrupt(step):
+        if step.doing == "copying keys":
+            raise KeyboardInterrupt
+
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("SET", "a", 1)
+        point = wait_until_stored(server)
+        link.call("SET", "a", 2)
+        before = digest(server)
+        with pytest.raises(KeyboardInterrupt):
+            replaced(server, store, point, tell=interrupt)
+        assert digest(server) == before
+
+
+def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link):
+        with followed(server, store):
+            link.call("SET", "a", 1)
+            wait_until_stored(server)
+        link.call("SET", "a", "only here")
+        with pytest.raises(ArchiveError, match="not replaced"):
+            replaced(server, store, "latest")
+        assert link.call("GET", "a") == b"only here"
+    another = open_store((tmp_path / "another").as_uri())
+    with serving(tmp_path / "stage") as (server, link), followed(server, another):
+        link.call("SET", "of", "the stage")
+        wait_until_stored(server)
+        with pytest.raises(ArchiveError, match="not replaced"):
+            replaced(server, store, "latest")
+        link.call("FLUSHALL")
+        assert replaced(server, store, "latest").undo is None
+        assert link.call("GET", "a") == b"1"
+
+
+class Lingering(TcpProxy):
+    """Closes the server's side of a connection late, as `kubectl port-forward` does."""
+
+    def finish_request(self, request, _address):
+        with socket.create_connection((LOOPBACK, self.target)) as far:
+            while data := (ready := select.select([request, far], [], [])[0][0]).recv(1 << 16):
+                (far if ready is request else request).sendall(data)
+            threading.Event().wait(0.3)
+
+
+def test_own_lingering_connections_are_not_clients(store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("SET", "a", 1)
+        wait_until_stored(server)
+    with start_server(tmp_path) as target, Lingering(target.port) as proxy:
+        request = RestoreRequest(str(store), plan.Latest())
+        restore_into(request, TargetRequest(f"redis://{LOOPBACK}:{proxy.port}"), lambda _plan: None)
+        assert target.call("EXISTS", "a") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.tier("mounts")
+@pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
+def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
+    with serving(tmp_path / "live") as (server, link), followed(server, store):
+        link.call("SET", "a", 1)
+        wait_until_stored(server)
+    read_only = (
+        "for one in /tmp /var/tmp; do mount --rbind $one $one; mount -o remount,bind,ro $one"
+    )
+    script = f'{read_only}; done; cd /proc; unset TMPDIR TEMP TMP; exec "$@"'
+    inside = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh")
+    command = [*inside, *STURDIS, *verb, str(store)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (error_code(done), "TMPDIR" in done.stderr) == ("data.not_writable", True)
+
+
+def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):
+    with (
+        serving(tmp_path / "source") as (_server, source),
+        serving(tmp_path / "target") as (_server, target),
+        KeyLog() as log,
+    ):
+        source.call("MSET", "a", 1, "b", 2)
+        transfer = Transfer(source, target, target.address, log, None)
+        transfer.select(0, 0)
+        transfer.copy([b"a"])
+        transfer.copy([b"a", b"b", b"expired"])
+        assert list(log) == [(0, [b"a"]), (0, [b"b"])]
+
+
+def test_a_server_that_is_copied_with_its_libraries_runs(tmp_path):
+    program = binaries.find_embedded()
+    environ = {"PATH": f"{os.path.dirname(program)}:{os.environ['PATH']}"}  # noqa: PTH120
+    script = pod_scripts.copy_server_script(str(tmp_path))
+    subprocess.run(["sh", "-c", script], env=environ, check=True, capture_output=True)
+    assert binaries.inspect(str(tmp_path / "server")).release == binaries.inspect(program).release

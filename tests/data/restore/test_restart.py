@@ -1,0 +1,372 @@
+"""Changes survive a restart, although a server checks its file's transactions against `default`."""
+
+import asyncio
+import contextlib
+import os
+import re
+import shlex
+import shutil
+from itertools import chain
+
+import pytest
+
+from sturdis.access.redis.client import Link, ask, packed
+from sturdis.data.archive import status
+from sturdis.data.archive.notices import Followed, ServerRestored
+from sturdis.data.restore import swap
+from sturdis.data.restore.fetching import without_transactions
+from sturdis.health.doctor.judge import transactions
+from sturdis.health.doctor.observe import server as observe_server
+from sturdis.health.doctor.run import doctor
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.commands import PLAIN
+from sturdis.model.replies import parse, text
+from sturdis.model.target import TargetRequest
+from tests import matrix
+from tests.support import shells
+from tests.support.examining import add
+from tests.support.restoring_pod import PASSWORD, Pod, next_of
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.shells import IMAGES
+from tests.support.started import WITH_PASSWORDS, started
+
+LOOKALIKE = b"\0\1\r\n" + packed(("EXEC",)) + packed(("MULTI",)) + packed(("SWAPDB", 0, 3))
+"""Data that a search for commands would take for some."""
+
+CHECKING = matrix.BY_NAME["redis-7.0"]
+"""A release that checks the transactions of its file."""
+
+APPLICATION = "on >application ~* &* +@all -swapdb -flushdb"
+
+LIBRARY = "#!lua name=own\nredis.register_function('own', function() return 1 end)"
+
+READS = {
+    b"string": ("GET",), b"list": ("LRANGE", 0, -1), b"set": ("SMEMBERS",), b"hash": ("HGETALL",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"), b"stream": ("XRANGE", "-", "+"),
+}  # fmt: skip
+
+
+def everything(link):
+    """Return the functions, and each key of each database with its value and expiry."""
+    found = {"functions": link.call("FUNCTION", "LIST", "WITHCODE")}
+    for db in range(16):
+        for key in ask(link, [("SELECT", db), ("KEYS", "*")])[1]:
+            kind = link.call("TYPE", key)
+            name, *words = READS[kind]
+            value, expiry = ask(link, [(name, key, *words), ("PEXPIRETIME", key)])
+            if kind == b"hash":
+                value = dict(zip(value[::2], value[1::2], strict=True))
+            found[db, key] = set(value) if kind == b"set" else value, expiry
+    link.call("SELECT", 0)
+    return found
+
+
+def as_sturdis(port):
+    address = Address(LOOPBACK, port, username="sturdis", password=PASSWORD)
+    return Link(address, reply_seconds=PATIENCE)
+
+
+def url(port):
+    return f"redis://sturdis@{LOOPBACK}:{port}"
+
+
+def run(*words, cwd=None, **environ):
+    done = sturdis(
+        *map(str, words), env=os.environ | {"REDISCLI_AUTH": PASSWORD} | environ, cwd=cwd
+    )
+    assert done.returncode == 0, f"{words}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def stored(link):
+    """Wait until the archive has everything, and return that position."""
+    info = parse(text(link.call("INFO", "replication")))
+    offset = int(info["master_repl_offset"])
+    assert status.await_stored(link, offset, PATIENCE) >= offset
+    return f"{info['master_replid'][:8]}:{offset}"
+
+
+def add_jobs(link, count, db=0):
+    """Add jobs with BullMQ, as the user sturdis."""
+    user = f"jobs{db}"
+    link.call("ACL", "SETUSER", user, "on", ">jobs", "~*", "&*", "+@all")
+    asyncio.run(add(f"redis://{user}:jobs@{LOOPBACK}:{link.address.port}/{db}", count))
+
+
+def restore_as_in_0_1(link, jobs):
+    """Stage a queue in database 15 and swap it in, with the commands of that release."""
+    add_jobs(link, jobs, db=15)
+    ask(link, [("SELECT", 15), ("SET", swap.STAGING, "token"), ("SET", "data", LOOKALIKE)])
+    link.call("INCRBY", "bull:mails:id", SPARE_IDS)
+    commands = [("DEL", swap.STAGING), ("SWAPDB", 0, 15), ("FLUSHDB", "ASYNC")]
+    ask(link, [("MULTI",), *commands, ("EXEC",), ("SELECT", 0)])
+
+
+def pod_of(server, shell_name, folder):
+    shell = shells.shell(shell_name, server, folder / "image", client=True)
+    return Pod(shell, folder, WITH_PASSWORDS)
+
+
+@contextlib.contextmanager
+def running(pod):
+    with (
+        started(pod.shell, pod.folder, pod.spec, pod.environ, pod.port),
+        as_sturdis(pod.port) as on,
+    ):
+        yield on
+
+
+@contextlib.contextmanager
+def archived(pod):
+    with pod.archived() as notices:
+        next_of(Followed, notices)
+        yield
+
+
+def changes_of_queues(pod, link):
+    """Yield the name of each command that changes data, after it has run; `link()` is connected."""
+    target, file = ("--target", url(pod.port)), pod.folder / "saved.jobs"
+
+    def queues(task, *words):
+        run("queues", task, *target, *words, cwd=pod.folder)
+        return f"queues {task}"
+
+    add_jobs(link(), 9)
+    link().call("HSET", "bull:mails:meta", "version", "bullmq:6.0.0")
+    for job, state in ((1, "failed"), (2, "completed"), (3, "delayed")):
+        score = 2**53 if state == "delayed" else 1
+        ask(
+            link(),
+            [("LREM", "bull:mails:wait", 0, job), ("ZADD", f"bull:mails:{state}", score, job)],
+        )
+    ask(link(), [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 2), ("SET", "k", 1, "EX", 9999)])
+    yield "BullMQ"
+    yield queues("pause", "mails")
+    yield queues("resume", "mails")
+    yield queues("retry", "mails", "--yes")
+    yield queues("promote", "mails", "--yes")
+    yield queues("clean", "mails", "--yes")
+    queues("export", "-o", file)
+    yield queues("remove", "mails", "4", "--yes")
+    yield queues("restore", file, "--yes")
+    link().call("DEL", "bull:mails:5")
+    yield queues("repair", "mails", "--yes")
+
+
+def changes_of_everything(pod, server, link):
+    """Do the same for the commands that restore or move data."""
+    into = (pod.store, "--into", url(pod.port), "--yes", "--server", server)
+    with archived(pod):
+        point = stored(link())
+        link().call("FLUSHDB")
+        stored(link())
+        run("restore", *into, "--to", point, "--queue", "mails")
+    yield "restore --queue"
+    with archived(pod):
+        ask(link(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
+        said = run("restore", *into, "--to", point, "--replace")
+        stored(link())
+        accidents = run("archive", "log", pod.store, "--accidents")
+        assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
+    yield "restore --replace"
+    with archived(pod):
+        run("restore", *into, "--to", re.search(r"undo .* --to (\S+)", said)[1], "--replace")
+    yield "its undo"
+    ask(link(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)])
+    yield "a transaction of an administrator"
+    link().call("FLUSHALL")
+    link().close()
+    run("restore", *into, "--to", point)
+    yield "restore into an empty server"
+    ask(link(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
+    link().close()
+    with own_server(pod.folder / "source", "off ~* &* +@all", server=server) as source:
+        add_jobs(source, 3)
+        source.close()
+        run("migrate", "--from", url(source.address.port), "--to", url(pod.port), "--yes")
+    yield "migrate"
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES)
+def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path):
+    pod = pod_of(server, shell_name, tmp_path)
+    steps = chain(
+        changes_of_queues(pod, lambda: link), changes_of_everything(pod, server, lambda: link)
+    )
+    last, expected = "the first start", {"functions": ()}
+    while last:
+        with running(pod) as link:
+            assert everything(link) == expected, last
+            last = next(steps, "")
+            with as_sturdis(pod.port) as reader:
+                before, expected = expected, everything(reader)
+            assert not last or expected != before, f"{last} changed nothing"
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize(("server", "shell_name"), IMAGES)
+def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
+    pod = pod_of(server, shell_name, tmp_path)
+    with pod.archived() as notices:
+        with running(pod) as link:
+            next_of(Followed, notices)
+            ask(link, [("MULTI",), ("SET", "old", LOOKALIKE), ("SET", "flushdb", 1), ("EXEC",)])
+            restore_as_in_0_1(link, 3)
+            add_jobs(link, 2)
+            expected = everything(link)
+            stored(link)
+            run("archive", "prove", url(pod.port), pod.store, "--server", server)
+        (increment,) = tmp_path.glob("data/appendonlydir/*.incr.aof")
+        size = increment.stat().st_size
+        shutil.move(tmp_path / "data", tmp_path / "lost")
+        pod.restore()
+        next_of(ServerRestored, notices)
+    with running(pod) as link:
+        link.call("DECRBY", "bull:mails:id", SPARE_IDS)
+        assert everything(link) == expected
+    shutil.rmtree(tmp_path / "data")
+    shutil.move(tmp_path / "lost", tmp_path / "data")
+    for _start in range(2):
+        with running(pod) as link:
+            assert everything(link) == expected
+        assert size - increment.stat().st_size == len(packed(("MULTI",)) + packed(("EXEC",)))
+
+
+@contextlib.contextmanager
+def own_server(folder, default, *settings, server=CHECKING.server, port=0):
+    """Run a server of the user's own, whose user `default` has these rules."""
+    users = ("--user", "default", *default.split(), "--user", "sturdis", "on")
+    own = (*users, f">{PASSWORD}", "~*", "&*", "+@all", "--repl-diskless-sync-delay", "0")
+    settings = (*own, "--appendonly", "yes", "--maxmemory", "200mb", *settings)
+    with (
+        start_server(folder, *settings, ready="", server=server, port=port) as one,
+        as_sturdis(one.port) as link,
+    ):
+        wait_until(lambda: link.call("PING") == b"PONG", "its data")
+        yield link
+        one.process.terminate()
+        one.process.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("row", matrix.params(matrix.ROWS))
+def test_restore_persists_on_master_replica_and_disk_without_default_user(row, tmp_path):
+    def serving(name, *settings, port=0):
+        return own_server(tmp_path / name, "off", *settings, server=row.server, port=port)
+
+    def has_copied():
+        info = parse(text(replica.call("INFO")))
+        return (info["master_link_status"], info["aof_enabled"]) == ("up", "1") and not any(
+            info[f"aof_rewrite_{state}"] == "1" for state in ("in_progress", "scheduled")
+        )
+
+    pod = Pod(None, tmp_path, WITH_PASSWORDS)
+    login = ("--masteruser", "sturdis", "--masterauth", PASSWORD)
+    with (
+        serving("master", port=pod.port) as master,
+        archived(pod),
+        serving("replica", "--replicaof", LOOPBACK, str(pod.port), *login) as replica,
+    ):
+        wait_until(has_copied, "the replica has its file")
+        add_jobs(master, 5)
+        ask(master, [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 1), ("SET", "data", LOOKALIKE)])
+        point = ("--to", stored(master), "--no-pause")
+        restore = ("restore", pod.store, "--server", row.server, *point)
+        ask(master, [("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SELECT", 7), ("SET", "newer", 1)])
+        run(*restore, "--into", url(pod.port), "--replace", "--yes")
+        run(*restore, "--into", tmp_path / "folder")
+        expected = everything(master)
+        assert (expected[1, b"data"], (7, b"newer") in expected) == ((LOOKALIKE, -1), False)
+        wait_until(lambda: everything(replica) == expected, "the replica has it")
+    for name in ("master", "replica", "folder"):
+        with serving(name) as link:
+            assert everything(link) == expected, name
+
+
+def test_splits_only_real_transactions():
+    writes = [packed(("SET", "MULTI", LOOKALIKE * 999)), packed(("PING",)), packed(("DEL", "EXEC"))]
+    body = b"".join([packed(("MULTI",)), *writes[:2], packed(("exec",)), writes[2]])
+    assert without_transactions(body) == b"".join(writes)
+
+
+def diagnosed(link, name):
+    found = doctor(TargetRequest(url(link.address.port), PASSWORD)).found
+    return next((one for one in found if one.id == name), None)
+
+
+def type_advice(advice, folder, **environ):
+    for command in re.findall(r"sturdis (.*?)(?= {4}|$)", advice, re.MULTILINE):
+        agreed = ("--yes",) if command.startswith(("queues restore", "queues repair")) else ()
+        run(*shlex.split(command), *agreed, cwd=folder, **environ)
+
+
+def waiting(link):
+    return ask(link, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
+
+
+@pytest.mark.slow
+@pytest.mark.tier(CHECKING.tier)
+@pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
+def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, tmp_path):
+    with own_server(tmp_path, APPLICATION) as link:
+        restore_as_in_0_1(link, 30)
+    with own_server(tmp_path, APPLICATION) as link:
+        assert waiting(link) == 0
+        add_jobs(link, 4)  # with the ids of four restored ones
+        target = url(link.address.port)
+        if has_address:
+            found = diagnosed(link, "restore.undone")
+        else:
+            (found,) = transactions.diagnose(observe_server.watch_server(link.address), PLAIN)
+        assert (found.what, "30 restored jobs" in found.seen) == (
+            "a restart has undone a restore", True,
+        )  # fmt: skip
+        type_advice(found.do, tmp_path, STURDIS_TARGET=target)
+        assert waiting(link) == 34
+        wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
+    with own_server(tmp_path, APPLICATION) as link:
+        assert waiting(link) == 34
+        if has_address:  # without ACL LOG, the keys that are left in database 15 still show it
+            assert "may have" in diagnosed(link, "restore.undone").what
+
+
+@pytest.mark.slow
+@pytest.mark.tier(CHECKING.tier)
+@pytest.mark.parametrize("shell_name", shells.SHELLS)
+def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
+    def as_in_0_1():
+        return own_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
+
+    with as_in_0_1() as link:
+        restore_as_in_0_1(link, 30)
+        link.call("SET", "before", "the restart")
+    with as_in_0_1() as link:
+        add_jobs(link, 4)  # loaded after the swap, they would overwrite four restored jobs
+        expected = everything(link)
+    with running(pod_of(CHECKING.server, shell_name, tmp_path)) as link:
+        assert everything(link) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.tier(CHECKING.tier)
+def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path):
+    with own_server(tmp_path, "off") as link:
+        add_jobs(link, 30)
+        assert "do not restart" in diagnosed(link, "aof.skipped").what
+        port = link.address.port
+    with own_server(tmp_path, "off", port=port) as link:
+        assert waiting(link) == 0
+        add_jobs(link, 4)
+        before, _restart, after = diagnosed(link, "aof.skipped").do.partition("then restart")
+        type_advice(before, tmp_path)
+    with own_server(tmp_path, "off ~* &* +@all", port=port) as link:
+        type_advice(after, tmp_path)
+        ids = link.call("LRANGE", "bull:mails:wait", 0, -1)
+        assert sorted(map(int, ids)) == [*range(1, 31)], "4 new jobs have the ids of old ones"
+        assert diagnosed(link, "aof.skipped") is None

@@ -1,0 +1,60 @@
+"""The plan for replacing a running server's data, against a model of its databases."""
+
+import pytest
+from hypothesis import given, strategies
+
+from sturdis.data.restore import swap
+from sturdis.data.restore.swap import Contents
+from sturdis.errors import TargetError
+
+pytestmark = pytest.mark.pure
+
+DATABASES = strategies.sets(strategies.integers(0, 15), max_size=5)
+
+
+def contents(databases, memory=1):
+    return Contents(dict.fromkeys(databases, 1), memory)
+
+
+@given(DATABASES, DATABASES)
+def test_the_commands_leave_exactly_the_restored_keys(live, restored):
+    planned = swap.plan(contents(live), contents(restored), 16, 0, "server")
+    assert not set(planned.spares.values()) & (live | restored)
+    model = {db: {"old"} if db in live else set() for db in range(16)}
+    for db, spare in planned.spares.items():
+        model[spare] = {swap.MARK, f"restored {db}"}
+        model[db].add(swap.MARK)
+    for command in swap.commands(planned, live):
+        match command:
+            case ("SELECT", db):
+                selected = db
+            case ("DEL", *keys):
+                model[selected] -= set(keys)
+            case ("SWAPDB", one, other):
+                model[one], model[other] = model[other], model[one]
+            case ("FLUSHDB", _option):
+                model[selected] = set()
+    assert model == {db: {f"restored {db}"} if db in restored else set() for db in range(16)}
+
+
+@given(strategies.integers(0, 1023), strategies.integers(0, 1023))
+def test_spare_mark_applies_only_to_its_database(spare, db):
+    assert swap.is_spare(db, swap.mark(spare, b"0123")) is (db == spare)
+
+
+@pytest.mark.parametrize(
+    ("live", "maxmemory", "empties"), [(40, 100, False), (41, 100, True), (900, 0, False)]
+)
+def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, empties):
+    planned = swap.plan(contents({0}, live), contents({0}, 50), 16, maxmemory, "server")
+    assert planned.empties_first is empties
+
+
+@pytest.mark.parametrize(
+    ("restored", "databases", "said"),
+    [(contents({0}), 1, "unused one"), (contents({20}), 16, "20"), (contents({0}, 101), 16, "100")],
+)
+def test_rejects_data_that_does_not_fit(restored, databases, said):
+    with pytest.raises(TargetError) as refused:
+        swap.plan(contents({0}), restored, databases, 100, "server")
+    assert said in refused.value.why

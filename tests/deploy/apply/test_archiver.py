@@ -1,0 +1,57 @@
+"""What `apply` says of an archiver, by its pod and its log."""
+
+import pytest
+
+from sturdis.cli.archive.notices import printing
+from sturdis.cli.shared.output import Output
+from sturdis.data.archive.notices import Interrupted, Recovered, SnapshotBegun
+from sturdis.data.archive.stores.store import unavailable
+from sturdis.deploy.apply.archiver import judge
+from sturdis.model.spec import Archive, Spec, Tools
+from tests.support.cluster_objects import COMMANDS, pod
+
+pytestmark = pytest.mark.pure
+
+SPEC = Spec(archive=Archive(store="s3://jobs/redis", secret="bucket"), tools=Tools(image="s:1"))
+REFUSED = unavailable("s3://jobs/redis", "NoSuchBucket: it does not exist")
+
+
+@pytest.fixture
+def said(capsys):
+    """Return a function that gives what an archiver prints of some notices."""
+
+    def text(*notices):
+        tell = printing(Output())
+        for notice in notices:
+            tell(notice)
+        return capsys.readouterr().err
+
+    return text
+
+
+def test_reports_rejected_store_until_it_works(said):
+    behind = Interrupted(REFUSED.what, REFUSED.why)
+    assert not judge(SPEC, pod(SPEC), "", COMMANDS).is_known
+    found = judge(SPEC, pod(SPEC), said(behind), COMMANDS)
+    assert found.trouble
+    assert (found.trouble.what, found.trouble.why) == (REFUSED.what, REFUSED.why)
+    for later in (SnapshotBegun("redis 8.0.2", 0), Recovered(5.0)):
+        found = judge(SPEC, pod(SPEC), said(behind, later), COMMANDS)
+        assert (found.trouble is None) == isinstance(later, Recovered)
+
+
+def test_archiver_waiting_for_its_server_is_healthy(said):
+    waits = Interrupted("nothing accepts connections at redis://redis-0:6379", "refused")
+    found = judge(SPEC, pod(SPEC), said(waits), COMMANDS)
+    assert (found.is_known, found.trouble) == (True, None)
+
+
+def test_reports_missing_secret():
+    found = pod(SPEC, ready=False)
+    waiting = {"reason": "CreateContainerConfigError", "message": 'secret "bucket" not found'}
+    found["status"]["containerStatuses"] = [
+        {"name": "archive", "image": "s:1", "ready": False, "state": {"waiting": waiting}}
+    ]
+    trouble = judge(SPEC, found, "", COMMANDS).trouble
+    assert trouble
+    assert "Secret bucket" in trouble.do

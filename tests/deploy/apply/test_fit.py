@@ -1,0 +1,143 @@
+"""Whether the spec's pod can write the files, hold the data and accept the clients."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import structs
+
+from sturdis.deploy.apply import fit, objections, plan, running_server, topology
+from sturdis.deploy.apply.facts import DataFile, RunningServer
+from sturdis.errors import ClusterError
+from sturdis.model import spec as specs
+from sturdis.model.facts import Unseen
+from sturdis.model.spec import Access, Memory, Spec
+from tests.support.cluster_objects import pod, running
+
+pytestmark = pytest.mark.pure
+
+SPEC = Spec()
+PROTECTED = Spec(access=Access(password_secret="auth"))
+
+
+def takeover(spec, server, **other):
+    """Return the facts of a pod that lacks our labels, as a handwritten one does."""
+    old = pod(spec)
+    old["metadata"]["labels"] = {"app": "redis"}
+    return running(spec, by="kubectl", operation="Update", pod=old, running=server, **other)
+
+
+def codes(spec, facts):
+    return [error.code for error in fit.objections(spec, facts)]
+
+
+@given(st.integers(1 << 20, 1 << 34), st.sampled_from([None, "100Mi"]))
+def test_the_data_fits_or_the_advised_limit_makes_it_fit(used, maxmemory):
+    spec = Spec(memory=Memory(maxmemory=maxmemory))
+    server = RunningServer(used)
+    errors = [*fit.objections(spec, takeover(spec, server))]
+    if not errors:
+        assert used < specs.maxmemory(spec)
+        return
+    limit, resets = re.search(r"limit: (\w+)(, maxmemory: null)?", errors[0].do).groups()
+    advised = Spec(memory=Memory(limit, None if resets else maxmemory))
+    assert not codes(advised, takeover(advised, server))
+    assert used < 0.8 * specs.maxmemory(advised)
+
+
+def test_a_full_server_does_not_block_a_change_that_leaves_it_its_memory():
+    limit = specs.maxmemory(SPEC)
+    assert not codes(SPEC, running(SPEC, running=RunningServer(limit, limit, "noeviction")))
+    for server in (
+        RunningServer(limit, limit + 1, "noeviction"),
+        RunningServer(limit, limit, "allkeys-lru"),  # it accepts writes now, and would not then
+    ):
+        assert codes(SPEC, running(SPEC, running=server)) == ["cluster.memory"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "needs_password", "accepts_secret", "is_refused"),
+    [
+        (SPEC, False, None, False),
+        (SPEC, True, None, True),
+        (Spec(access=Access(open=True)), True, None, False),
+        (PROTECTED, False, None, True),
+        (PROTECTED, True, False, True),
+        (PROTECTED, True, True, False),
+    ],
+)
+def test_clients_keep_their_login(spec, needs_password, accepts_secret, is_refused):
+    server = RunningServer(1, needs_password=needs_password, accepts_secret=accepts_secret)
+    assert codes(spec, takeover(spec, server)) == (["cluster.secret"] if is_refused else [])
+
+
+def files(owner, group, mode):
+    return (
+        DataFile("/data", 0, 0, 0o777),
+        DataFile("/data/appendonlydir", owner, group, mode | 0o111),
+        DataFile("/data/appendonlydir/appendonly.aof.1.incr.aof", owner, group, mode),
+    )
+
+
+@pytest.mark.parametrize(
+    ("owner", "group", "mode", "advice"),
+    [
+        (999, 0, 0o644, None),
+        (0, 999, 0o664, None),
+        (0, 999, 0o644, "chown -R 999:999 /data "),
+        (1000, 1000, 0o664, "chmod -R a+rwX /data/appendonlydir "),
+    ],
+)
+def test_files_matter_only_if_the_volume_ignores_fs_group(owner, group, mode, advice):
+    server = RunningServer(1, user=owner, files=files(owner, group, mode))
+    assert not codes(SPEC, takeover(SPEC, server))
+    errors = [*fit.objections(SPEC, takeover(SPEC, server, applies_fs_group=False))]
+    assert [advice in error.do for error in errors] == ([True] if advice else [])
+
+
+def test_what_could_not_be_checked_is_listed():
+    root = RunningServer(1, user=0, files=files(0, 0, 0o644))
+    assert not [*fit.unchecked(SPEC, takeover(SPEC, root))]
+    (doubt,) = fit.unchecked(SPEC, takeover(SPEC, root, applies_fs_group=Unseen("forbidden")))
+    assert "forbidden" in doubt
+    down = Unseen("no server is running")
+    assert len([*fit.unchecked(SPEC, takeover(SPEC, down))]) == 2
+    assert not [*fit.unchecked(SPEC, running(SPEC, running=down))]
+    smaller = structs.replace(SPEC, memory=Memory("512Mi"))
+    assert len([*fit.unchecked(smaller, running(SPEC, running=down))]) == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "policy", "is_supported"),
+    [
+        ({"local": {}}, None, True),
+        ({"hostPath": {}}, None, False),
+        ({"nfs": {}}, None, False),
+        ({"csi": {"fsType": "ext4"}}, None, True),
+        ({"csi": {}}, "ReadWriteOnceWithFSType", False),
+        ({"csi": {}}, "File", True),
+        ({"csi": {"fsType": "ext4"}}, "None", False),
+    ],
+)
+def test_support_for_fs_group(source, policy, is_supported):
+    volume = {"spec": {"accessModes": ["ReadWriteOnce"], **source}}
+    driver = {"spec": {"fsGroupPolicy": policy}} if policy else None
+    assert running_server.supports_fs_group(volume, driver) == is_supported
+
+
+def test_a_pod_that_lost_its_labels_gets_them_again_under_our_statefulset():
+    old = pod(SPEC)
+    old["metadata"]["labels"] = {"app": "redis"}
+    assert plan.label_step(SPEC, running(SPEC, pod=old)).action is plan.Action.LABEL
+    old["spec"]["volumes"] = []  # its data is elsewhere, so it must not be replaced
+    assert plan.label_step(SPEC, running(SPEC, pod=old)) is None
+
+
+def test_a_server_that_is_down_does_not_become_three():
+    single = Spec(access=Access(password_secret="redis-passwords"))
+    group = structs.replace(single, topology="sentinel")
+    facts = running(single, pod=pod(single, ready=False))
+    for refuse in (topology.refuse_to_prepare, lambda *both: objections.refuse(*both, adopt=False)):
+        with pytest.raises(ClusterError, match="is not ready"):
+            refuse(group, facts)

@@ -1,0 +1,346 @@
+"""What stands against applying: each refused before anything is changed, with what to do."""
+
+import copy
+import itertools
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sturdis.access.kubernetes import rights
+from sturdis.access.kubernetes.rights import Right
+from sturdis.deploy.apply import objections, takeover
+from sturdis.deploy.apply.facts import Facts, optional_rights, required_rights
+from sturdis.errors import ClusterError
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import (
+    CONFIG_MAP,
+    NAMESPACE,
+    SERVICE,
+    STATEFUL_SET,
+    STORAGE_CLASS,
+    Manifest,
+    Ref,
+)
+from sturdis.model.render.redis_conf import OWNERS
+from sturdis.model.spec import Access, Board, Monitoring, Spec, Storage, Tools, Watch
+from tests.support.cluster_objects import COMMANDS, KUBECTL, claim, nothing, pod, running
+
+pytestmark = pytest.mark.pure
+
+SPEC = Spec()
+SET = Ref(STATEFUL_SET, "redis", "redis")
+CLIENTS = Ref(SERVICE, "redis", "redis")
+FOREIGN = {"by": "kubectl-client-side-apply", "operation": "Update"}
+
+
+def refusal(spec: Spec, facts: Facts, *, adopt: bool = False) -> ClusterError:
+    with pytest.raises(ClusterError) as caught:
+        objections.refuse(spec, facts, adopt=adopt)
+    return caught.value
+
+
+def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
+    """Give the facts with one object otherwise."""
+    live = copy.deepcopy(dict(facts.live))
+    found = live[ref]
+    assert found is not None
+    change(found)
+    return replace(facts, live=live)
+
+
+@pytest.mark.parametrize("adopt", [True, False])
+def test_accepts_empty_cluster_and_own_deployment(adopt):
+    objections.refuse(SPEC, nothing(SPEC), adopt=adopt)
+    objections.refuse(SPEC, running(SPEC), adopt=adopt)
+
+
+@pytest.mark.parametrize(("version", "taken"), [((1, 26), False), ((1, 27), True), ((1, 40), True)])
+def test_rejects_api_server_that_would_drop_fields(version, taken):
+    if taken:
+        rights.refuse_old(version)
+        return
+    with pytest.raises(ClusterError, match=r"1\.26") as caught:
+        rights.refuse_old(version)
+    assert caught.value.code == "cluster.too_old"
+    assert "1.27" in caught.value.do
+
+
+def test_every_missing_right_is_named_with_verb_and_kind():
+    missing = [Right("patch", STATEFUL_SET, "redis"), Right("create", NAMESPACE, "")]
+    with pytest.raises(ClusterError, match=r"may not patch statefulsets\.apps in") as told:
+        rights.refuse_unallowed(missing, COMMANDS)
+    assert told.value.code == "cluster.forbidden"
+    assert "create namespaces" in told.value.why
+    rights.refuse_unallowed([], COMMANDS)
+
+
+def test_requests_only_needed_permissions():
+    fresh = {str(one) for one in required_rights(SPEC, nothing(SPEC))}
+    assert {"create namespaces", "create statefulsets.apps in namespace redis"} <= fresh
+    again = {str(one) for one in required_rights(SPEC, running(SPEC))}
+    assert not any(one.startswith("create") for one in again)
+    assert "patch statefulsets.apps in namespace redis" in again
+    assert Right("get", STORAGE_CLASS, "") in optional_rights(SPEC)
+
+
+def test_rejects_foreign_objects_and_names_their_owner():
+    error = refusal(SPEC, running(SPEC, **FOREIGN))
+    assert error.code == "cluster.foreign"
+    assert "kubectl-client-side-apply" in error.why
+    assert "--adopt" in error.do
+    objections.refuse(SPEC, running(SPEC, **FOREIGN), adopt=True)
+
+
+def test_warns_of_a_helm_release():
+    def release(found: Manifest) -> None:
+        found["metadata"]["annotations"] = {"meta.helm.sh/release-name": "cache"}
+
+    facts = changed(running(SPEC, **FOREIGN), SET, release)
+    assert "Helm, release cache" in refusal(SPEC, facts).why
+    assert any("cache" in one for one in takeover.takeover_warnings(SPEC, facts))
+
+
+@pytest.mark.parametrize("adopt", [True, False])
+@pytest.mark.parametrize(
+    ("change", "keeper"),
+    [
+        ({"annotations": {"argocd.argoproj.io/tracking-id": "cache:apps/x"}}, "Application cache"),
+        ({"labels": {"app.kubernetes.io/instance": "cache"}}, "Application cache"),
+        ({"labels": {"kustomize.toolkit.fluxcd.io/name": "infra"}}, "Flux, infra"),
+        ({"managedFields": [{"manager": "argocd-controller", "operation": "Apply"}]}, "Argo CD"),
+    ],
+)
+def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
+    facts = running(SPEC, applications=frozenset({"cache"}))
+    error = refusal(
+        SPEC, changed(facts, CLIENTS, lambda found: found["metadata"].update(change)), adopt=adopt
+    )
+    assert error.code == "cluster.gitops"
+    assert keeper in error.why
+    assert "sturdis render" in error.do
+
+
+def test_label_without_an_application_is_not_argo_cd():
+    labels = {"labels": {"app.kubernetes.io/instance": "cache"}}
+    facts = changed(running(SPEC), CLIENTS, lambda found: found["metadata"].update(labels))
+    objections.refuse(SPEC, facts, adopt=False)
+
+
+def test_never_adopts_objects_of_an_operator():
+    owner = {"ownerReferences": [{"kind": "RedisReplication", "name": "cache", "controller": True}]}
+    facts = changed(running(SPEC, **FOREIGN), SET, lambda found: found["metadata"].update(owner))
+    error = refusal(SPEC, facts, adopt=True)
+    assert error.code == "cluster.foreign"
+    assert "redisreplication/cache --cascade=orphan" in error.do
+
+
+def test_smaller_claim_suggests_grow():
+    wanted = Spec(storage=Storage(size="20Gi"))
+    error = refusal(wanted, running(SPEC))
+    assert (error.code, "sturdis grow" in error.do) == ("cluster.claim", True)
+    of_others = refusal(wanted, running(SPEC, **FOREIGN), adopt=True)
+    assert f"{KUBECTL} patch pvc data-redis-0" in of_others.do
+    assert '"storage":"20Gi"' in of_others.do
+
+
+def test_larger_claim_suggests_a_spec_change():
+    error = refusal(SPEC, running(SPEC, claim=claim(size="20Gi")))
+    assert error.code == "cluster.claim"
+    assert "size: 20Gi" in error.do
+
+
+def test_equivalent_quantity_is_the_same_size():
+    objections.refuse(SPEC, running(SPEC, claim=claim(size="10240Mi")), adopt=False)
+
+
+@pytest.mark.parametrize("adopt", [True, False])
+def test_terminating_claim_is_not_released_by_a_pod_restart(adopt):
+    leaving = claim()
+    leaving["metadata"]["deletionTimestamp"] = "2026-11-25T12:00:00Z"
+    error = refusal(SPEC, running(SPEC, claim=leaving), adopt=adopt)
+    assert error.code == "cluster.claim"
+    assert "exec redis-0" in error.do
+
+
+def test_a_claim_of_another_class_is_refused():
+    error = refusal(SPEC, running(SPEC, claim=claim(storage_class="gp3")))
+    assert error.code == "cluster.claim"
+    assert "class: gp3" in error.do
+
+
+def test_missing_storage_class_matters_only_for_a_new_claim():
+    error = refusal(SPEC, nothing(SPEC, storage_class=None))
+    assert error.code == "cluster.storage_class"
+    objections.refuse(SPEC, running(SPEC, storage_class=None), adopt=False)
+    objections.refuse(SPEC, nothing(SPEC, storage_class=Unseen("forbidden")), adopt=False)
+
+
+def test_default_storage_class_accepts_any_claim():
+    anything = Spec(storage=Storage(storage_class=None))
+    objections.refuse(anything, running(anything, claim=claim(storage_class="gp3")), adopt=False)
+
+
+def test_existing_claim_must_exist_in_any_class():
+    theirs = Spec(storage=Storage(existing_claim="jobs"))
+    error = refusal(theirs, nothing(theirs))
+    assert (error.code, error.what) == ("cluster.claim", "claim jobs is not there")
+    objections.refuse(theirs, running(theirs, claim=claim(storage_class="gp3")), adopt=False)
+
+
+SECURED = Spec(access=Access(password_secret="redis-access"))
+
+
+def test_missing_secret_gets_a_create_command():
+    error = refusal(SECURED, nothing(SECURED, secret_keys=None))
+    assert (error.code, error.what) == ("cluster.secret", "Secret redis-access is not there")
+    assert "create secret generic redis-access" in error.do
+    assert "--from-literal" not in error.do  # every user could read that in the process list
+
+
+@pytest.mark.parametrize(
+    "keys", [keys for count in range(3) for keys in itertools.combinations(OWNERS, count)]
+)
+def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
+    advice = refusal(SECURED, running(SECURED, secret_keys=frozenset(keys))).do
+    written = re.search(r"for key in (.*?);", advice)[1].split()
+    assert {*written} == OWNERS.keys() - {*keys}
+    assert "delete" not in advice
+    assert advice.startswith("if clients have a password") == ("password" in written)
+
+
+def test_accepts_complete_or_unreadable_secret():
+    whole = frozenset({"password", "exporter-password", "sturdis-password", "more"})
+    for keys in (whole, Unseen("forbidden")):
+        objections.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
+
+
+def test_rejects_page_without_its_password_early():
+    spec = Spec(monitoring=Monitoring(board=Board(image="board:1", password_secret="page")))
+    error = refusal(spec, nothing(spec))
+    assert error.code == "cluster.secret"
+    assert "create secret generic page --from-env-file=/dev/stdin" in error.do
+    for keys in (frozenset({"password"}), Unseen("forbidden")):
+        objections.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
+
+
+def test_watch_requires_a_notification_url():
+    spec = Spec(monitoring=Monitoring(watch=Watch(secret="urls")), tools=Tools(image="sturdis:1"))
+    assert "create secret generic urls --from-env-file" in refusal(spec, nothing(spec)).do
+    only_beats = nothing(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
+    assert "lacks STURDIS_NOTIFY" in refusal(spec, only_beats).what
+    for keys in (frozenset({"STURDIS_NOTIFY"}), Unseen("forbidden")):
+        objections.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
+
+
+def test_terminating_namespace_gets_a_wait_command():
+    namespace = {"metadata": {"name": "redis", "deletionTimestamp": "2026-11-25T12:00:00Z"}}
+    error = refusal(SPEC, nothing(SPEC, namespace=namespace))
+    assert error.code == "cluster.refused"
+    assert "wait --for=delete namespace/redis" in error.do
+
+
+def test_rejects_bare_pod_with_the_same_name():
+    foreign = pod(SPEC)
+    foreign["metadata"]["labels"] = {"run": "redis"}
+    error = refusal(SPEC, nothing(SPEC, pod=foreign))
+    assert error.code == "cluster.foreign"
+    assert "pod/redis-0" in error.what
+    objections.refuse(
+        SPEC, nothing(SPEC, pod=pod(SPEC)), adopt=False
+    )  # adopt_command was cut short
+
+
+@pytest.mark.parametrize("adopt", [True, False])
+def test_never_adopts_pod_of_another_owner(adopt):
+    foreign = pod(SPEC)
+    owner = {"kind": "ReplicaSet", "name": "other", "controller": True}
+    foreign["metadata"]["ownerReferences"] = [owner]
+    error = refusal(SPEC, nothing(SPEC, pod=foreign), adopt=adopt)
+    assert "belongs to ReplicaSet/other" in error.what
+
+
+def foreign_set(change: Callable[[Manifest], Any]) -> Facts:
+    return changed(running(SPEC, **FOREIGN), SET, change)
+
+
+def _template(found: Manifest, name: str) -> None:
+    found["spec"]["volumeClaimTemplates"][0]["metadata"]["name"] = name
+
+
+def _arguments(found: Manifest, *words: str) -> None:
+    found["spec"]["template"]["spec"]["containers"][0]["args"] = list(words)
+
+
+def _mount(found: Manifest, **more: str) -> None:
+    found["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0].update(more)
+
+
+def _rename_volume(found: Manifest, name: str) -> None:
+    _template(found, name)
+    _mount(found, name=name)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda found: _rename_volume(found, "redis-data"), "redis-data-redis-0"),
+        (lambda found: found["spec"].update(volumeClaimTemplates=[]), "in no claim"),
+        (lambda found: found["spec"].update(replicas=3), "3 replicas"),
+        (lambda found: _arguments(found, "--dir", "/data/redis"), "--dir /data/redis"),
+        (lambda found: _arguments(found, "--appenddirname", "aof"), "--appenddirname aof"),
+        (lambda found: _mount(found, subPath="redis"), "in redis of the volume"),
+    ],
+)
+def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
+    error = refusal(SPEC, foreign_set(change), adopt=True)
+    assert error.code == "cluster.claim"
+    assert said in error.why
+
+
+@pytest.mark.parametrize(
+    "words", [("--dir", "/data"), ("--dir", "/data/"), ("--appendonly", "yes")]
+)
+def test_adopts_statefulset_with_matching_data_path(words):
+    facts = foreign_set(lambda found: _arguments(found, *words))
+    objections.refuse(SPEC, facts, adopt=True)
+
+
+def test_warns_when_adoption_removes_the_password():
+    facts = foreign_set(lambda found: _arguments(found, "--requirepass", "hunter2"))
+    (warning,) = takeover.takeover_warnings(SPEC, facts)
+    assert "password" in warning
+    assert "hunter2" not in warning
+    assert list(takeover.takeover_warnings(SECURED, facts)) == []
+
+
+def test_reports_every_foreign_object():
+    """A foreign ConfigMap alone is named as well."""
+    facts = changed(
+        running(SPEC),
+        Ref(CONFIG_MAP, "redis-config", "redis"),
+        lambda found: found["metadata"].update(managedFields=[]),
+    )
+    assert "configmap/redis-config (by someone)" in refusal(SPEC, facts).why
+
+
+def test_lost_secret_is_recovered_from_the_running_server():
+    """Its clients know these passwords."""
+    error = refusal(SECURED, running(SECURED, secret_keys=None))
+    assert error.code == "cluster.secret"
+    assert "exec redis-0 -c redis" in error.do
+    assert "create secret generic redis-access --from-env-file=/dev/stdin" in error.do
+    broken = running(SECURED, secret_keys=None, pod=pod(SECURED, ready=False))
+    assert "openssl rand" in refusal(SECURED, broken).do
+
+
+def test_pod_that_restores_from_an_archive_requires_it():
+    waiting = pod(SPEC, ready=False)
+    waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"running": {}}}]
+    error = refusal(SPEC, running(SPEC, pod=waiting))
+    assert error.code == "cluster.claim"
+    assert "logs redis-0 -c restore" in error.do
+    waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"terminated": {}}}]
+    objections.refuse(SPEC, running(SPEC, pod=waiting), adopt=False)

@@ -1,0 +1,55 @@
+"""`render` where a deployment was written by hand."""
+
+import json
+import random
+
+import pytest
+
+from sturdis.deploy.gitops.run import render
+from tests.support.running import sturdis
+
+ROOT = "apps/infrastructure/redis"
+SPEC = "profile: plain\ngitops: {repoURL: 'ssh://git.local/app.git'}\n"
+
+
+def manifest(kind, name="redis"):
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": {}}
+
+
+def write(folder, path, *documents):
+    (folder / path).parent.mkdir(parents=True, exist_ok=True)
+    with (folder / path).open("a") as file:
+        file.writelines(f"---\n{json.dumps(document)}\n" for document in documents)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp_path, seed):
+    chance = random.Random(seed)  # noqa: S311
+    paths = ["base/statefulset.yaml", "base/all.yml", "redis.yaml", "overlays/live/extra.yaml"]
+    extras = chance.sample([("PersistentVolumeClaim", "jobs"), ("Secret", "auth")], seed % 3)
+    for kind, name in [("StatefulSet", "redis"), ("Service", "redis"), *extras]:
+        write(tmp_path, f"{ROOT}/{chance.choice(paths)}", manifest(kind, name))
+    write(tmp_path, f"{ROOT}/base/kustomization.yaml", {"resources": paths})
+    write(tmp_path, f"{ROOT}/overlays/live/patch.yaml", [{"op": "remove", "path": "/spec"}])
+    (tmp_path / "sturdis.yaml").write_text(SPEC)
+
+    problem = render(tmp_path, spec_file=tmp_path / "sturdis.yaml").problems[0]
+
+    assert "apply --env prod --prepare" in problem
+    assert "kubectl -n redis delete statefulset redis --cascade=orphan" in problem
+    kept = " ".join(sorted(f"{kind.lower()}/{name}" for kind, name in extras))
+    assert (f"annotate {kept} argocd" in problem, "annotate" in problem) == (bool(extras),) * 2
+
+
+def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
+    (home / "sturdis.yaml").write_text(SPEC)
+    write(home, f"{ROOT}/secret.yaml", manifest("SealedSecret"))
+    assert render(home).problems == ()
+    write(home, f"{ROOT}.yaml", manifest("Application"))
+    refused = sturdis("render")
+    assert (refused.returncode, "--cascade=orphan" in refused.stderr) == (2, True)
+    assert not (home / ROOT / "base").exists()
+
+    assert sturdis("render", "--yes").returncode == 0
+    (home / ROOT / "rendered.sha256").unlink()
+    assert render(home).problems == ()

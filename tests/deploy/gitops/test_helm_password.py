@@ -1,0 +1,59 @@
+"""The chart opens no data that may have had a password; a stand-in is the API server."""
+
+import pytest
+
+from sturdis.deploy.gitops import chart
+from sturdis.model.render import objects
+from sturdis.model.spec import file as specfile
+from tests.support.api_server import holding
+from tests.support.gitops_tools import helm, write
+
+pytestmark = pytest.mark.tier("helm")
+
+CLOSED = "access: {passwordSecret: auth}"
+
+
+def read(text):
+    return specfile.read(f"environments: {{}}\n{text}", source="sturdis.yaml")
+
+
+def stateful_set(text):
+    wanted = objects.place(read(text).base.spec).wanted
+    return next(one for one in wanted if one["kind"] == "StatefulSet")
+
+
+def pod(text):
+    spec = stateful_set(text)["spec"]["template"]["spec"]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "redis-0"}, "spec": spec}
+
+
+def claim(name="data-redis-0"):
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}}
+
+
+CASES = {
+    "new": ("", "", [], ""),
+    "kept": ("", "", [claim()], "the claim data-redis-0 exists"),
+    "named": ("storage: {existingClaim: old}", "", [claim("old")], "the claim old exists"),
+    "given": ("", "access.passwordSecret=auth", [claim()], ""),
+    "meant": ("access: {open: true}", "", [claim()], ""),
+    "sentinel": ("topology: sentinel", "", [claim()], ""),  # it always has a password
+    "closed": ("", "", [claim(), stateful_set(CLOSED)], "access.passwordSecret=auth"),
+    "open": ("", "", [claim(), stateful_set("")], ""),
+    "growing-closed": ("", "", [claim(), pod(CLOSED)], "access.passwordSecret=auth"),
+    "growing-open": ("", "", [claim(), pod("")], ""),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("text", "values", "held", "refusal"), CASES.values(), ids=CASES)
+def test_removing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
+    write(chart.chart(read(text)), tmp_path)
+    with holding(held, tmp_path) as kubeconfig:
+        done = helm(
+            "template", "any", tmp_path / "charts/redis", "--set", values,
+            "--dry-run=server", "--disable-openapi-validation", "--take-ownership",
+            "--kubeconfig", kubeconfig,
+        )  # fmt: skip
+    assert bool(done.returncode) == bool(refusal), done.stderr
+    assert refusal in done.stderr

@@ -1,0 +1,241 @@
+"""The chart's values: Helm installs what `render` makes of the same spec, or both refuse it."""
+
+import base64
+import gzip
+import json
+import random
+from pathlib import Path
+
+import pytest
+import yaml
+
+from sturdis.access.kubernetes.helm import as_installed
+from sturdis.deploy.gitops import chart, tree
+from sturdis.deploy.gitops.helm import values
+from sturdis.errors import SpecError
+from sturdis.model.render import objects
+from sturdis.model.spec import file as specfile
+from sturdis.model.spec import overrides
+from tests.support.gitops_tools import by_name, helm, write
+
+pytestmark = pytest.mark.tier("helm")
+
+DIGEST = f"@sha256:{'a' * 64}"
+SPECS = {
+    "single": {},
+    "plain": {"profile": "plain", "access": {"tlsSecret": "tls"}},
+    "sentinel": {
+        "topology": "sentinel",
+        "access": {"networkPolicy": True},
+        "archive": {"store": "s3://jobs/prod", "serviceAccount": "backup", "caSecret": "ca"},
+        "tools": {"image": "sturdis:1"},
+    },
+    "every-node": {"topology": "sentinel", "proxy": {"everyNode": True}},
+    "one-behind-proxies": {"proxy": {"everyNode": True}, "pod": {"lostNodeSeconds": 9}},
+    "no-proxy": {"topology": "sentinel", "proxy": {"image": None}, "engine": {"kind": "valkey"}},
+    "everything": {
+        "name": "jobs",
+        "archive": {"store": "s3://jobs/prod", "secret": "bucket", "maxLoss": "10s"},
+        "tools": {"image": "sturdis:1"},
+        "access": {"tlsSecret": "tls", "networkPolicy": True},
+        "monitoring": {
+            "queues": ["{{mail}}", "<<video>>", "a -- b"],
+            "rules": False,
+            "watch": {"secret": "urls"},
+            "board": {"image": "board:1", "passwordSecret": "board"},
+        },
+        "pod": {"cpuLimit": 4, "nodeSelector": {"pool": "a"}, "priorityClass": "high"},
+        "labels": {"team": "mail", "tier": "1"},
+        "annotations": {"note": "{{ .Values }}"},
+    },
+}
+ZONE = {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["1", "no"]}]}
+CHOICES = {
+    "engine.image": ["redis:8.0.2", f"mirror.test:5000/redis{DIGEST}"],
+    "monitoring.exporter.image": ["mirror.test/exporter:v1", f"exporter:v1{DIGEST}"],
+    "tools.image": ["sturdis:2", f"sturdis{DIGEST}"],
+    "proxy.image": ["haproxy:3.0", f"haproxy{DIGEST}"],
+    "memory.limit": ["32Mi", "5Gi", "1.1Gi", "1500M", "2e9", 3221225472, "999999999", "20Ti"],
+    "memory.maxmemory": [None, "4Mi", 20_000_001],
+    "storage.class": [None, "standard", "123"],
+    "storage.size": ["0.1Pi", "100T", "102400Gi"],
+    "access.passwordSecret": ["auth", "true", "1e3"],
+    "pod.cpu": ["250m", 0.5, 1, "1000m", "0.007", 0.0015],
+    "pod.cpuLimit": [None, 2, "1500m"],
+    "pod.nodeSelector": [{}, {"pool": "b", "ssd": "true"}],
+    "pod.tolerations": [
+        [],
+        [{"operator": "Exists"}, {"key": "a", "effect": "NoExecute", "tolerationSeconds": 0}],
+    ],
+    "pod.affinity": [
+        {},
+        {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
+            {"weight": 1, "preference": ZONE}
+        ]}},
+    ],
+    "pod.lostNodeSeconds": [None, 5, 3600],
+    "pod.priorityClass": [None, "critical"],
+    "pod.pullSecrets": [[], ["one", "2"]],
+    "labels": [{"release": "on", "team": ""}, {"grafana_dashboard": "2"}],
+    "annotations": [{"a.test/b": "--- a: {{ x }}"}, {"zz": "ü <&>"}],
+    "monitoring.serviceMonitor": [False, True],
+    "monitoring.rules": [False, True],
+    "monitoring.dashboard": [False, True],
+    "monitoring.thresholds.connections": [1, 1_000_000],
+    "monitoring.thresholds.memoryPercent": [7, 50, 99],
+    "monitoring.thresholds.waitingJobs": [5, 10**10],
+    "failover.longestScriptSeconds": [0, 19, 600],
+}  # fmt: skip
+ROOMY = {"storage": {"size": "90Ti"}}
+
+
+def read(base, given=None):
+    """Read a spec into which the values are written; labels and the like are merged."""
+    content = ROOMY | {"environments": {}}
+    for part in (base, overrides.nested(given or {})):
+        content = merged(content, part)
+    return specfile.read(json.dumps(content, ensure_ascii=False), source="sturdis.yaml")
+
+
+def merged(old, new):
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return new
+    return old | {key: merged(old.get(key), value) for key, value in new.items()}
+
+
+@pytest.fixture(scope="module")
+def charts(tmp_path_factory):
+    folders = {}
+    for name, base in SPECS.items():
+        folder = tmp_path_factory.mktemp(name)
+        write(chart.chart(read(base)), folder)
+        (folders[name],) = (folder / "charts").iterdir()
+    return folders
+
+
+def template(folder: Path, given, *words: str):
+    file = folder.parent / "given.yaml"
+    file.write_text(json.dumps(overrides.nested(given), ensure_ascii=False))
+    return helm("template", "any", folder, "-f", file, *words)
+
+
+def installed(done):
+    assert done.returncode == 0, done.stderr
+    return by_name(filter(None, yaml.load_all(done.stdout, Loader=tree.LOADER)))
+
+
+def rendered(base, given):
+    found = objects.deployment(read(base, given).base.spec).values()
+    return by_name(objects.for_helm(one) for one in found if one["kind"] != "Namespace")
+
+
+def test_every_value_is_tried():
+    assert set(CHOICES) == set(values.KEYS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SPECS)
+def test_helm_matches_render(name, charts):
+    data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
+    keys = [key for key in CHOICES if key not in data["environments"]["base"]["unused"]]
+    chance = random.Random(name)  # noqa: S311
+    for turn in range(16):
+        given = {key: chance.choice(CHOICES[key]) for key in keys if chance.random() < 0.6}
+        if turn < len(CHOICES["memory.limit"]):
+            given |= {"memory.limit": CHOICES["memory.limit"][turn], "memory.maxmemory": None}
+        assert installed(template(charts[name], given)) == rendered(SPECS[name], given), given
+
+
+@pytest.mark.slow
+def test_values_on_the_command_line_take_effect(charts):
+    typed = "memory.limit=4Gi,access.passwordSecret=auth,storage.size=50Gi,storage.class=,pod.cpu=2"
+    meant = {
+        "memory.limit": "4Gi", "access.passwordSecret": "auth", "storage.size": "50Gi",
+        "storage.class": None, "pod.cpu": 2,
+    }  # fmt: skip
+    done = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
+    assert installed(done) == rendered({}, meant)
+    assert "maxmemory 2576980377" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "given"),
+    [
+        ("single", {"memory.limit": "31Mi"}),
+        ("single", {"memory.limit": "4GB"}),
+        ("single", {"memory.maxmemory": 0}),
+        ("single", {"memory.maxmemory": "922Mi"}),
+        ("single", {"storage.size": "1843Mi"}),
+        ("sentinel", {"storage.size": "3Gi"}),
+        ("plain", {"monitoring.dashboard": True}),
+        ("plain", {"monitoring.thresholds.waitingJobs": 5}),
+        ("single", {"engine.image": "mirror.test:5000/redis"}),
+        ("single", {"engine.image": "redis:latest"}),
+        ("single", {"access.passwordSecret": "a'b"}),
+        ("single", {"pod.cpu": "0"}),
+        ("single", {"pod.cpuLimit": "50m"}),
+        ("single", {"pod.affinity": {"nodeAfinity": {}}}),
+        ("single", {"pod.tolerations": [{"value": "a"}]}),
+        ("single", {"pod.tolerations": [{"operator": "Exists", "value": "a"}]}),
+        ("single", {"pod.tolerations": [{"key": "a", "tolerationSeconds": 0}]}),
+        ("single", {"labels": {"app.kubernetes.io/name": "other"}}),
+        ("single", {"annotations": {"sturdis/config-digest": "0"}}),
+    ],
+)
+def test_the_chart_refuses_what_the_spec_refuses(name, given, charts):
+    with pytest.raises(SpecError):
+        read(SPECS[name], given)
+    done = template(charts[name], given)
+    assert done.returncode == 1
+    assert next(iter(given)).rpartition(".")[2] in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"topology": "sentinel"},
+        {"memory.limits": "4Gi"},
+        {"replicaCount": 3},
+        {"access.passwordSecret": ""},
+        {"access.passwordSecret": None},
+        {"proxy.image": "haproxy:3.0"},
+        {"tools.image": "sturdis:2"},
+    ],
+)
+def test_no_value_is_accepted_and_ignored(given, charts):
+    done = template(charts["single"], given)
+    assert done.returncode == 1
+    assert next(iter(given)).rpartition(".")[2] in done.stderr
+
+
+@pytest.mark.slow
+def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
+    parent = tmp_path / "shop"
+    for name in ("sentinel", "everything"):
+        write(chart.chart(read(SPECS[name])), parent)
+    (parent / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
+    done = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
+    first = rendered(SPECS["sentinel"], {"memory.limit": "2Gi"})
+    assert installed(done) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
+
+
+@pytest.mark.slow
+def test_reads_spec_back_from_an_installed_release(tmp_path):
+    file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
+    write(chart.chart(file), tmp_path)
+    given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}
+    done = template(tmp_path / "charts/redis", given)
+    # as in pkg/storage/driver of Helm; tests/cluster/test_helm.py reads a real one
+    release = base64.b64encode(gzip.compress(json.dumps({"manifest": done.stdout}).encode()))
+    secret = {"metadata": {"name": "any"}, "data": {"release": base64.b64encode(release)}}
+    base = file.base.spec
+    found = as_installed(base, secret, keep_environment=False)
+    wanted = (one for one in objects.deployment(found).values() if one["kind"] != "Namespace")
+    assert installed(done) == by_name(map(objects.for_helm, wanted))
+    chosen = as_installed(base, secret, keep_environment=True)
+    assert (chosen.persistence.fsync, chosen.memory.limit) == ("everysec", 4 << 30)
+    assert (
+        as_installed(base, secret | {"data": {"release": "e30="}}, keep_environment=False) == base
+    )

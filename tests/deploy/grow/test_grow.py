@@ -1,0 +1,189 @@
+"""Growing a volume: what is done, what is refused, and that every run cut short is completed."""
+
+import contextlib
+import json
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.deploy.apply.plan import Action
+from sturdis.deploy.grow import plan, run
+from sturdis.errors import ClusterError
+from sturdis.model.facts import Unseen
+from sturdis.model.spec import Memory, Spec, Storage
+from tests.support.growing import (
+    GI,
+    SET,
+    SMALL,
+    WANTED,
+    CutOffError,
+    World,
+    actions,
+    decided,
+    event,
+)
+
+pytestmark = pytest.mark.pure
+
+MORE = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
+
+
+def grow(world: World, wanted: Spec = WANTED) -> run.Grown:
+    """Run to the end; the model's storage grows in a few looks."""
+    return run.grow_deployment(wanted, world, agree=lambda _growth: True)
+
+
+def test_grows_claim_waits_and_recreates_the_statefulset():
+    world = World(SMALL, "10Gi")
+    growth = decided(WANTED, world.facts)
+    assert (actions(growth), growth.waits) == ([Action.GROW, Action.RECREATE], True)
+    claim = growth.claim
+    assert claim is not None
+    assert claim.manifest == {
+        "metadata": {"uid": "uid-of-claim"},
+        "spec": {"resources": {"requests": {"storage": "20Gi"}}},
+    }
+    assert (claim.changes[0].before, claim.changes[0].after) == ("10Gi", "20Gi")
+
+
+def test_does_nothing_when_sizes_match():
+    world = World(WANTED, "20Gi")
+    assert decided(WANTED, world.facts).is_done
+    assert grow(world).growth.is_done
+
+
+def test_equivalent_quantity_is_the_same_size():
+    world = World(msgspec.structs.replace(WANTED, storage=Storage(size="20480Mi")), "20480Mi")
+    assert decided(WANTED, world.facts).is_done
+
+
+@pytest.mark.slow
+@given(
+    capacity=st.sampled_from(["5Gi", "10Gi"]),
+    storage_steps=st.integers(0, 3),
+    restarted=st.booleans(),
+    wanted=st.sampled_from([WANTED, MORE]),
+    cuts=st.lists(st.integers(0, 16), max_size=8),
+)
+def test_next_run_completes_after_any_interruptions(
+    capacity, storage_steps, restarted, wanted, cuts
+):
+    world = World(SMALL, capacity, storage_steps, restarted)
+    pod, template = world.pod_uid, world.made_told
+    for cut in cuts:
+        world.requests_left = cut
+        with contextlib.suppress(CutOffError):
+            grow(world, wanted)
+        assert world.pod_uid == pod
+    world.requests_left = 1_000_000
+    grown = grow(world, wanted)
+    assert grown.ran_on
+    assert (world.pod_uid, world.made_told) == (pod, template)
+    assert plan.asked_bytes(world.claim) == plan.actual_bytes(world.claim) == 20 * GI
+    assert world.stateful_set is not None
+    assert plan.template_size(world.stateful_set) == 20 * GI
+    assert "deletionTimestamp" not in world.stateful_set["metadata"]
+    assert decided(wanted, world.facts).is_done
+
+
+def test_every_interruption_is_resumable():
+    """Walks through all the states a run passes, so that none of them is missed by chance."""
+    begun = []
+    for cut in range(16):
+        world = World(SMALL, "10Gi", requests_left=cut)
+        try:
+            grow(world)
+        except CutOffError:
+            former = world.template_of({}) if world.stateful_set is None else None
+            growth = decided(WANTED, world.facts, former)
+            begun.append((*actions(growth), growth.waits))
+    assert list(dict.fromkeys(begun)) == [
+        (Action.GROW, Action.RECREATE, True),
+        (Action.RECREATE, True),
+        (Action.RECREATE, False),
+        (Action.CREATE, False),
+        (False,),
+    ]
+
+
+def test_statefulset_is_untouched_until_the_volume_has_grown():
+    world = World(SMALL, "10Gi", storage_steps=1000, requests_left=40)
+    with pytest.raises(CutOffError):
+        grow(world)
+    assert world.stateful_set is not None
+    assert plan.template_size(world.stateful_set) == 10 * GI
+    assert "deletionTimestamp" not in world.stateful_set["metadata"]
+
+
+def test_other_spec_changes_are_reported_and_left_to_apply():
+    world = World(SMALL, "10Gi")
+    growth = decided(MORE, world.facts)
+    assert growth.stateful_set is not None
+    made = growth.stateful_set.manifest
+    assert made is not None
+    (redis, _exporter) = made["spec"]["template"]["spec"]["containers"]
+    assert redis["resources"]["limits"]["memory"] == "1Gi"
+    (told,) = growth.warnings
+    assert "sturdis apply does the rest" in told
+    assert not decided(WANTED, world.facts).warnings
+
+
+def test_keeps_zero_replicas():
+    world = World(SMALL, "10Gi")
+    live = world.stateful_set
+    assert live is not None
+    live["spec"]["replicas"] = 0
+    assert plan.grown_set(live, 20 * GI)["spec"]["replicas"] == 0
+
+
+def test_recreated_statefulset_omits_server_managed_fields():
+    world = World(SMALL, "10Gi")
+    live = world.stateful_set
+    assert live is not None
+    last = "kubectl.kubernetes.io/last-applied-configuration"
+    live["metadata"]["annotations"][last] = "{}"
+    made = plan.grown_set(live, 20 * GI)
+    assert set(made["metadata"]) == {"name", "namespace", "labels", "annotations"}
+    assert last not in made["metadata"]["annotations"]
+    assert "status" not in made
+    assert "null" not in json.dumps(made)
+    (template,) = made["spec"]["volumeClaimTemplates"]
+    assert set(template) == {"metadata", "spec"}
+    assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
+
+
+def test_missing_template_falls_back_to_the_spec_with_a_note():
+    world = World(SMALL, "10Gi")
+    gone = replace(world.facts, live={**world.facts.live, SET: None})
+    growth = decided(WANTED, gone, Unseen("forbidden"))
+    assert actions(growth) == [Action.GROW, Action.CREATE]
+    assert any("is unknown" in one for one in growth.warnings)
+
+
+def test_grows_claim_without_a_statefulset():
+    world = World(SMALL, "10Gi")
+    alone = replace(world.facts, live={**world.facts.live, SET: None}, pod=None)
+    plan.refuse_growth(WANTED, alone)
+    growth = decided(WANTED, alone)
+    assert actions(growth) == [Action.GROW]
+    assert any("sturdis apply" in one for one in growth.warnings)
+
+
+def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
+    class Stuck(World):
+        def scenes(self, _seconds: float) -> Any:
+            said = event("VolumeResizeFailed", "the pool is full")
+            yield DeploymentState(self.stateful_set, self.facts.pod, self.facts.claim, (said,))
+
+    world = Stuck(SMALL, "10Gi")
+    with pytest.raises(ClusterError) as caught:
+        grow(world)
+    assert caught.value.code == "cluster.not_grown"
+    assert "the pool is full" in caught.value.why
+    assert world.stateful_set is not None
+    assert plan.template_size(world.stateful_set) == 10 * GI

@@ -1,0 +1,49 @@
+"""Growing the claims of several servers, and what the plan says of restarts."""
+
+import copy
+from dataclasses import replace
+
+import pytest
+
+from sturdis.deploy.grow import plan
+from sturdis.errors import ClusterError
+from sturdis.model.render import objects
+from tests.support.growing import SET, SMALL, WANTED, World, decided
+
+pytestmark = pytest.mark.pure
+
+FACTS = World(SMALL, "10Gi").facts
+
+
+def planned(*sizes):
+    members = []
+    for number, size in enumerate(sizes):
+        claim = copy.deepcopy(FACTS.claim)
+        claim["metadata"]["name"] = f"data-redis-{number}"
+        claim["spec"]["resources"]["requests"]["storage"] = size
+        claim["status"]["capacity"] = {"storage": size}
+        members.append(replace(FACTS, claim=claim if size else None))
+    return plan.with_members(WANTED, decided(WANTED, FACTS), members)
+
+
+def test_interrupted_run_resumes_with_remaining_claims():
+    growth = planned("20Gi", "10Gi", "10Gi")
+    assert [step.ref.name for step in growth.changing] == ["data-redis-1", "data-redis-2", "redis"]
+    assert growth.waits
+
+
+def test_a_missing_claim_is_left_to_the_stateful_set():
+    growth = planned("20Gi", None, "20Gi")
+    assert (growth.claims, growth.waits) == ([], False)
+
+
+def test_reports_oversized_claim():
+    with pytest.raises(ClusterError, match="data-redis-2"):
+        planned("10Gi", "10Gi", "30Gi")
+
+
+def test_plan_shows_downtime_only_if_a_pod_may_restart():
+    assert not decided(WANTED, FACTS).downtime
+    orphaned = replace(FACTS, live={**FACTS.live, SET: None})
+    rendered = objects.deployment(WANTED)["statefulset.yaml"]
+    assert "writes wait about" in plan.decide(WANTED, rendered, orphaned, None).downtime

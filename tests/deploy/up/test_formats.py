@@ -1,0 +1,149 @@
+"""Records of data folders and of the state folder: those of earlier releases, and newer ones."""
+
+import json
+import os
+from urllib.parse import quote
+
+import platformdirs
+import pytest
+
+from sturdis.access.local import archives, data_folder, programs
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.copy.server import hold_note
+from sturdis.deploy.up.sentinel import layout as group
+from sturdis.errors import ArchiveError, FormatError
+from tests import matrix
+from tests.support.moves import url
+from tests.support.running import error_code, program, running, sturdis
+from tests.support.servers import start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+NEWER = b'{"format": 2, "server": ["another", "shape"]}'
+FREE_PORTS = ("--port", "0", "--metrics-port", "0")
+
+
+def state_file(kind, folder):
+    path = platformdirs.user_state_path("sturdis") / kind / quote(os.path.realpath(folder), safe="")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+def folder_of_the_first_release(row, tmp_path):
+    """Return a data folder whose record names a program, which leaves a trace if it is run."""
+    data = tmp_path / "data"
+    with start_server(data, "--appendonly", "yes", server=row.server) as server:
+        server.call("SET", "kept", "1")
+        server.process.terminate()
+        server.process.wait()
+    named = program(tmp_path / "named", f"echo > {tmp_path}/ran")
+    release = {"product": row.product, "version": [*row.release, 0], "path": named}
+    (data / "server.json").write_text(json.dumps({"server": release, "embedded": False}))
+    return data
+
+
+def case(wrote, on_path, runs):
+    rows = matrix.BY_NAME[wrote], matrix.BY_NAME[on_path]
+    marks = [pytest.mark.tier(tier) for tier in {row.tier for row in rows}]
+    return pytest.param(*rows, runs, marks=marks, id=f"{wrote}-with-{on_path}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wrote", "on_path", "runs"),
+    [
+        case("redis-7.2", "redis-7.2", "redis 7.2"),
+        case("redis-7.2", "redis-8.8", "redis 8.8"),
+        case("redis-7.2", "redis-7.0", "valkey 9.1"),
+        case("redis-7.4", "redis-7.2", None),
+    ],
+)
+def test_a_folder_of_the_first_release_gets_a_server_that_reads_it(wrote, on_path, runs, tmp_path):
+    data = folder_of_the_first_release(wrote, tmp_path)
+    program(tmp_path / "redis-server", f'exec {on_path.server} "$@"')
+    os.environ["PATH"] = str(tmp_path)
+    if runs is None:
+        refused = sturdis("up", "--data", str(data), *FREE_PORTS)
+        assert error_code(refused) == "server.missing"
+    else:
+        with running("--data", str(data)) as up:
+            assert up.ready["server"].startswith(runs)
+            assert up.cli("get", "kept").strip() == "1"
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.tier("redis-7.4")
+def test_copy_names_its_server_even_if_not_installed(tmp_path):
+    redis = matrix.BY_NAME["redis-7.4"].server
+    os.environ["PATH"] = ""
+    with start_server(tmp_path / "live", "--appendonly", "yes", server=redis) as server:
+        as_json = sturdis("copy", str(tmp_path / "a"), "--target", url(server), "--json")
+        as_text = sturdis("copy", str(tmp_path / "b"), "--target", url(server))
+    assert json.loads(as_json.stdout)["server"].startswith("redis 7.4.")
+    assert "--server PATH" in as_text.stdout
+
+
+def test_every_record_of_up_has_a_format_version(tmp_path):
+    data = tmp_path / "data"
+    with running("--data", str(data)):
+        pass
+    archives.remember(data, archives.KnownArchive("file:///store", "chain"))
+    group.open_parts(tmp_path / "group", "name", 0)
+    with hold_note("run", "no", name="server") as note:
+        records = [data / "server.json", data / "sturdis.lock", tmp_path / "group/sentinel.json"]
+        records += [state_file("servers", data), state_file("archives", data), note.path]
+    assert [json.loads(path.read_bytes())["format"] for path in records] == [1] * len(records)
+
+
+@pytest.mark.parametrize("name", ["server.json", "sturdis.lock", "servers", "archives"])
+def test_rejects_and_keeps_newer_record_even_with_a_named_server(name, tmp_path):
+    data = tmp_path / "data"
+    data_folder.open_folder(data).close()
+    record = data / name if "." in name else state_file(name, data)
+    record.write_bytes(NEWER)
+    options = ("--server", "embedded", "--archive", f"file://{tmp_path}/store", *FREE_PORTS)
+    assert error_code(sturdis("up", "--data", str(data), *options)) == "format.newer"
+    assert record.read_bytes() == NEWER
+    assert not (data / data_folder.AOF_FOLDER).exists()
+
+
+@pytest.mark.parametrize("name", ["sentinel.json", "server-3/server.json"])
+def test_a_newer_record_of_a_sentinel_deployment_is_refused(name, tmp_path):
+    (tmp_path / "server-3").mkdir()
+    (tmp_path / name).write_bytes(NEWER)
+    with pytest.raises(FormatError):
+        group.open_parts(tmp_path, "name", 0)
+    assert (tmp_path / name).read_bytes() == NEWER
+
+
+def test_unversioned_state_is_version_1(tmp_path):
+    state_file("servers", tmp_path).symlink_to("/opt/redis-server")
+    state_file("archives", tmp_path).write_text('{"store": "file:///store", "chain": "a"}')
+    assert programs.recall(tmp_path) == "/opt/redis-server"
+    assert archives.recall(tmp_path) == archives.KnownArchive("file:///store", "a")
+    programs.remember(tmp_path, "/opt/100%\udcff/redis-server")
+    assert programs.recall(tmp_path) == "/opt/100%\udcff/redis-server"
+
+
+def test_reads_both_copy_note_formats_and_rejects_newer():
+    with hold_note("run", "no", name="server") as note:
+        pass
+    with hold_note("run", "yes", name="server") as note:
+        assert note.before == "no"
+    note.path.write_text("no")
+    with hold_note("run", "yes", name="server") as note:
+        assert note.before == "no"
+    note.path.write_bytes(NEWER)
+    with pytest.raises(FormatError), hold_note("run", "yes", name="server"):
+        pass
+    assert note.path.read_bytes() == NEWER
+
+
+def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
+    store = open_store(f"file://{tmp_path}/store")
+    store.create(layout.MARKER, NEWER)
+    for opening in (segments.chains, segments.begin_archive):
+        with pytest.raises(ArchiveError, match="newer Sturdis") as refused:
+            opening(store)
+        assert refused.value.code == "archive.foreign"

@@ -1,0 +1,243 @@
+"""The machine that decides what `up` does, case by case."""
+
+import pytest
+
+from sturdis.deploy.up import supervisor
+from sturdis.deploy.up.supervisor import (
+    Action,
+    Announce,
+    CommandExited,
+    EndReason,
+    Event,
+    KillServer,
+    Loaded,
+    Notify,
+    Replied,
+    RestartDue,
+    RunCommand,
+    RunPhase,
+    RunState,
+    Schedule,
+    ServerExited,
+    SignalCommand,
+    StartOverdue,
+    StartServer,
+    Steady,
+    StopOverdue,
+    StopRequested,
+    StopServer,
+    Unanswered,
+)
+from sturdis.model import liveness
+from sturdis.model.liveness import Limits
+
+pytestmark = pytest.mark.pure
+
+ALLOWED = Limits(start=60, stop=30, probe=5, silent_probes=2)
+PONG = Replied(1, "+PONG")
+LOADING = Replied(1, "-LOADING Redis is loading the dataset in memory")
+MISCONF = Replied(1, "-MISCONF Errors writing to the AOF file: No space left on device")
+
+
+def play(
+    *events: Event, state: RunState | None = None, command: bool = False
+) -> tuple[RunState, list[Action]]:
+    done: list[Action] = []
+    if state is None:
+        state, _first = supervisor.begin(ALLOWED, command_wanted=command)
+    for event in events:
+        state, actions = supervisor.step(state, event)
+        done.extend(actions)
+    return state, done
+
+
+def without_timers(actions: list[Action]) -> list[Action]:
+    return [action for action in actions if not isinstance(action, Schedule)]
+
+
+def test_run_begins_with_a_start_and_a_timeout():
+    _state, actions = supervisor.begin(ALLOWED)
+    assert actions == (StartServer(1), Schedule(60, StartOverdue(1)))
+
+
+def test_server_is_announced_only_after_pong():
+    state, actions = play(LOADING, Replied(1, "-NOAUTH Authentication required."))
+    assert state.phase is RunPhase.STARTING
+    assert actions == [Notify(supervisor.Answers("-NOAUTH Authentication required."))]
+    state, actions = play(PONG)
+    assert (state.phase, without_timers(actions)) == (RunPhase.SERVING, [Announce()])
+
+
+def test_loading_progress_is_reported_only_during_startup():
+    _state, actions = play(Loaded(1, 10, 100), LOADING)
+    assert actions == [Notify(supervisor.Loading(10, 100))]
+    _state, actions = play(PONG, Loaded(1, 10, 100))
+    assert without_timers(actions) == [Announce()]
+
+
+@pytest.mark.parametrize(
+    ("reply", "ready"),
+    [
+        ("+PONG", True),
+        ("-MISCONF Errors", True),
+        ("-BUSY Redis is busy", True),
+        ("-LOADING Redis", False),
+        ("-NOAUTH Authentication", False),
+        ("-NOPERM this user", False),
+        ("-ERR unknown", False),
+        ("HTTP/1.1 400", False),
+    ],
+)
+def test_a_server_is_ready_when_its_reply_says_so(reply, ready):
+    assert liveness.ready(reply) is ready
+    assert (play(Replied(1, reply))[0].phase is RunPhase.SERVING) is ready
+
+
+def test_changed_reply_is_reported_without_a_restart():
+    state, actions = play(PONG, MISCONF, MISCONF, PONG)
+    assert state.phase is RunPhase.SERVING
+    assert without_timers(actions)[1:] == [
+        Notify(supervisor.Answers(MISCONF.text)),
+        Notify(supervisor.Answers("+PONG")),
+    ]
+
+
+def test_stop_waits_for_graceful_shutdown():
+    state, actions = play(PONG, StopRequested(15))
+    assert actions[-2:] == [StopServer(), Schedule(30, StopOverdue(1))]
+    assert not state.over
+    state, actions = play(ServerExited(1, 0), state=state)
+    assert (state.over, state.reason, state.server_status) == (True, EndReason.ASKED, 0)
+    assert actions == []
+
+
+def test_a_second_stop_does_not_wait():
+    _state, actions = play(PONG, StopRequested(2), StopRequested(2))
+    assert actions[-1] == KillServer()
+
+
+def test_a_server_that_does_not_stop_in_time_is_killed():
+    _state, actions = play(PONG, StopRequested(2), StopOverdue(1))
+    assert actions[-1] == KillServer()
+
+
+def test_startup_timeout_stops_server_and_run():
+    state, actions = play(LOADING, StartOverdue(1), ServerExited(1, 0))
+    assert (state.over, state.reason) == (True, EndReason.NOT_READY)
+    assert without_timers(actions) == [StopServer()]
+
+
+def test_exit_before_ready_ends_the_run():
+    state, _actions = play(ServerExited(1, 1))
+    assert (state.over, state.reason, state.status) == (True, EndReason.SERVER_EXITED, 1)
+
+
+def test_exit_after_ready_restarts_at_once():
+    state, actions = play(PONG, ServerExited(1, -9))
+    assert actions[-3:] == [
+        Notify(supervisor.Ended(-9, 0.0)),
+        StartServer(2),
+        Schedule(60, StartOverdue(2)),
+    ]
+    state, actions = play(Replied(2, "+PONG"), state=state)
+    assert state.phase is RunPhase.SERVING
+    assert without_timers(actions) == [Notify(supervisor.ServesAgain())]
+
+
+def test_backoff_grows_and_resets_when_stable():
+    state, _actions = play(PONG)
+    waits: list[float] = []
+    for _end in range(12):
+        state, actions = play(ServerExited(state.life, 1), state=state)
+        waits += [action.notice.wait for action in actions if ended(action)]  # type: ignore[union-attr]
+        if state.phase is RunPhase.WAITING:
+            state, _actions = play(RestartDue(state.life), state=state)
+    assert waits == [0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
+    state, actions = play(Replied(state.life, "+PONG"), state=state)
+    assert Schedule(600, Steady(state.life)) in actions
+    state, actions = play(Steady(state.life), ServerExited(state.life, 1), state=state)
+    assert Notify(supervisor.Ended(1, 0.0)) in actions
+
+
+def ended(action: Action) -> bool:
+    return isinstance(action, Notify) and isinstance(action.notice, supervisor.Ended)
+
+
+def test_a_server_that_does_not_answer_is_replaced():
+    state, actions = play(PONG, Unanswered(1), PONG, Unanswered(1), Unanswered(1))
+    assert state.phase is RunPhase.REPLACING
+    assert actions[-3:] == [
+        Notify(supervisor.Silent(10)),
+        StopServer(),
+        Schedule(30, StopOverdue(1)),
+    ]
+    state, actions = play(StopOverdue(1), ServerExited(1, -9), state=state)
+    assert (actions[0], StartServer(2) in actions) == (KillServer(), True)
+
+
+def test_restarted_server_is_replaced_after_startup_timeout():
+    state, _actions = play(PONG, ServerExited(1, -9))
+    state, actions = play(StartOverdue(2), state=state)
+    assert actions[:2] == [Notify(supervisor.Overdue(60)), StopServer()]
+    state, actions = play(ServerExited(2, 0), state=state)
+    assert Notify(supervisor.Ended(0, 1.0)) in actions
+
+
+def test_ignores_events_of_a_previous_process():
+    state, _actions = play(PONG, ServerExited(1, -9))
+    for stale in (PONG, MISCONF, Unanswered(1), StartOverdue(1), StopOverdue(1), Steady(1)):
+        assert supervisor.step(state, stale) == (state, ())
+
+
+def test_stop_during_backoff_ends_the_run():
+    state, _actions = play(PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1))
+    assert state.phase is RunPhase.WAITING
+    state, actions = play(StopRequested(2), state=state)
+    assert (state.over, actions) == (True, [])
+
+
+def test_stop_during_replacement_starts_no_new_server():
+    state, _actions = play(PONG, Unanswered(1), Unanswered(1), StopRequested(2))
+    state, actions = play(ServerExited(1, -15), state=state)
+    assert (state.over, actions) == (True, [])
+
+
+def test_child_command_handles_signals_and_sets_the_status():
+    events = PONG, StopRequested(2), StopRequested(15), CommandExited(3)
+    state, actions = play(*events, command=True)
+    assert without_timers(actions) == [
+        Announce(),
+        RunCommand(),
+        SignalCommand(2),
+        SignalCommand(15),
+        StopServer(),
+    ]
+    state, _actions = play(ServerExited(1, 0), state=state)
+    assert (state.over, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 3)
+
+
+def test_a_command_that_never_ran_counts_as_ended_by_the_signal():
+    state, actions = play(LOADING, StopRequested(2), ServerExited(1, 0), command=True)
+    assert (state.over, state.reason, state.status) == (True, EndReason.ASKED, -2)
+    assert without_timers(actions) == [StopServer()]
+
+
+def test_child_command_keeps_running_during_a_restart():
+    state, actions = play(PONG, ServerExited(1, -9), Replied(2, "+PONG"), command=True)
+    assert actions.count(RunCommand()) == 1
+    assert state.command_running
+    state, actions = play(CommandExited(0), ServerExited(2, 0), state=state)
+    assert (state.over, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 0)
+
+
+def test_child_exit_during_downtime_ends_the_run():
+    events = PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1), CommandExited(4)
+    state, _actions = play(*events, command=True)
+    assert (state.over, state.status) == (True, 4)
+
+
+@pytest.mark.parametrize(
+    ("maxmemory", "seconds"), [(0, 60), (300 * 10**6, 60), (10**10, 1600), (2**62, 86400)]
+)
+def test_startup_timeout_grows_with_data_size(maxmemory, seconds):
+    assert liveness.start_budget(maxmemory) == seconds

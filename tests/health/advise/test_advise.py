@@ -1,0 +1,107 @@
+"""`advise` on real servers under real load: it measures what they do, and changes nothing."""
+
+import asyncio
+import contextlib
+import json
+
+import pytest
+from bullmq import Queue, Worker
+
+from sturdis.drill.load.python_bullmq import connect_bullmq
+from sturdis.errors import TargetError
+from sturdis.health.advise import observe
+from sturdis.health.advise.workload import between
+from sturdis.model.address import Address
+from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.servers import LOOPBACK, Server, start_server
+
+WELL = ("--appendonly", "yes", "--maxmemory", "64mb")
+
+
+def url(server: Server) -> str:
+    return f"redis://{LOOPBACK}:{server.port}"
+
+
+async def add(server: Server, count: int, *, process: int = 0) -> None:
+    """Add jobs, and process some of them."""
+    all_done = asyncio.Event()
+    left = process
+
+    async def work(*_job: object) -> None:
+        nonlocal left
+        left -= 1
+        if not left:
+            all_done.set()
+            await asyncio.Event().wait()  # holds the worker up: no further job is taken
+
+    address = Address(LOOPBACK, server.port)
+    async with connect_bullmq(address) as one, connect_bullmq(address) as other:
+        queue = Queue("mails", {"connection": one})
+        for _ in range(count):
+            await queue.add("job", {"text": "x" * 100})
+        if process:
+            worker = Worker("mails", work, {"connection": other, "removeOnComplete": True})
+            await all_done.wait()
+            await worker.close(force=True)
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_jobs_between_the_samples_are_counted(tmp_path, program):
+    with start_server(tmp_path / "data", *WELL, server=program) as server:
+        asyncio.run(add(server, 3))
+        address = Address(LOOPBACK, server.port)
+        seen = observe.observe(address, lambda: asyncio.run(add(server, 40, process=11)))
+    load = between(seen.first, seen.last)
+    assert load.queues == 1
+    assert load.added * load.seconds == pytest.approx(40)
+    assert load.finished * load.seconds == pytest.approx(10), "the eleventh is under way"
+    assert load.waiting == 3 + 40 - 11
+    assert load.in_scripts > 0
+    assert load.processor is not None
+    assert seen.data_bytes == len('{"text":""}') + 100
+    assert seen.complete
+
+
+@pytest.mark.tier("embedded")
+def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
+    with start_server(tmp_path / "data", *WELL) as server:
+        asyncio.run(add(server, 1))
+        keys, changes = server.call("DBSIZE"), server.info("persistence")
+        temporary = tmp_path / ("long" * 20)  # too long for the path of a socket
+        temporary.mkdir()
+        asked = sturdis(
+            "advise", url(server), "--seconds", "1", "--measure", "--json",
+            env={"TMPDIR": str(temporary)},
+        )  # fmt: skip
+        assert server.call("DBSIZE") == keys
+        now = server.info("persistence")
+        assert now["rdb_changes_since_last_save"] == changes["rdb_changes_since_last_save"]
+    advice = json.loads(asked.stdout)
+    assert advice["benchmark"]["jobs"] > 0
+    assert advice["benchmark"]["processor"] > 0
+    assert advice["verdict"]["stay"] is None, "no job was added or finished"
+    assert not [*temporary.iterdir()]
+
+
+@pytest.mark.tier("embedded")
+def test_names_the_missing_acl_permissions(tmp_path):
+    with start_server(tmp_path) as server:
+        server.call("ACL", "SETUSER", "shy", "on", ">any", "~*", "+ping", "+info")
+        asked = sturdis(
+            "advise", f"redis://shy@{LOOPBACK}:{server.port}", "--seconds", "1",
+            env={"REDISCLI_AUTH": "any"},
+        )  # fmt: skip
+    assert error_code(asked) == "target.not_allowed"
+
+
+@pytest.mark.tier("embedded")
+def test_restart_between_samples_gives_no_load_figures(tmp_path):
+    with contextlib.ExitStack() as running:
+        server = running.enter_context(start_server(tmp_path))
+
+        def restart() -> None:
+            server.kill()
+            running.enter_context(start_server(tmp_path, port=server.port))
+
+        with pytest.raises(TargetError, match="was restarted while it was measured"):
+            observe.observe(Address(LOOPBACK, server.port), restart)

@@ -1,0 +1,285 @@
+"""What real clients and servers log: the right cause comes first, and its cure lets jobs run."""
+
+import gzip
+import io
+import json
+import subprocess
+import traceback
+
+import pytest
+import redis
+
+from sturdis.access.local import binaries, ports
+from sturdis.health.doctor.logs import findings, kinds, run
+from sturdis.health.doctor.logs.scan import scan
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.running import sturdis, with_sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.tls_servers import Authority, start_tls_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+READONLY = "ReplyError: READONLY You can't write against a read only replica."
+OOM = "ReplyError: OOM command not allowed when used memory > 'maxmemory'."
+
+
+def judged(log: str):
+    return findings.judge("log", scan([log.encode()]))
+
+
+def ids(log: str) -> list[str]:
+    return [finding.id.removeprefix("logs.") for finding in judged(log).found]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
+    authority = Authority(tmp_path / "ca")
+    with (
+        start_server(tmp_path / "plain") as plain,
+        start_server(tmp_path / "locked", "--requirepass", "private-password", ready="") as locked,
+        start_server(
+            tmp_path / "cluster",
+            "--cluster-enabled",
+            "yes",
+            "--cluster-port",
+            str(ports.free_port()),
+        ) as cluster,
+        start_tls_server(
+            tmp_path / "tls", authority, authority.certificate("s", "redis.test")
+        ) as tls,
+    ):
+        cluster.call("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        wait_until(lambda: b"cluster_state:ok" in cluster.call("CLUSTER", "INFO"), "the cluster")
+        where = {"plain": plain.port, "locked": locked.port, "cluster": cluster.port}
+        where |= {"tls": tls.port, "closed": ports.free_port(), "ca": authority.ca}
+        command = [tiers.program("node"), SUPPORT / "logged_errors.mjs", json.dumps(where)]
+        results = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    assert len(results) > 25
+    first = {kind: ids(result["log"])[:1] for kind, result in results.items()}
+    # Whether the server's close arrives as a reset is up to the kernel.
+    assert first.pop("reset") in (["reset"], ["gave_up"])
+    assert not {kind: results[kind]["log"] for kind in first if first[kind] != [kind]}
+    assert {kind: result.get("cured") for kind, result in results.items()} == dict.fromkeys(
+        results, 3
+    )
+    everything = "\n".join(result["log"] for result in results.values())
+    assert "private-job-data" in everything
+    assert "private-wrong" in everything
+    assert "private-" not in repr(judged(everything))
+
+
+def test_recognizes_redis_py_errors(tmp_path):
+    def logged(port: int, *command, **options) -> list[str]:
+        with (
+            redis.Redis(LOOPBACK, port, retry=None, **options) as client,
+            pytest.raises(redis.RedisError) as caught,
+        ):
+            client.execute_command(*command)
+        return ids("".join(traceback.format_exception(caught.value)))[:1]
+
+    closed = ports.free_port()
+    assert logged(closed, "PING") == ["loopback"]
+    with start_server(tmp_path) as server:
+        port = server.port
+        assert logged(port, "PING", username="nobody", password="wrong") == ["wrong_password"]
+        assert logged(port, "BLPOP", "list", 0, socket_timeout=0.2) == ["socket_timeout"]
+        assert logged(port, "EVALSHA", "0" * 40, 0) == ["no_script"]
+        assert logged(port, "CLUSTER", "SLOTS") == ["not_a_cluster"]
+        assert logged(port, "EVAL", "return redis.call('get', {})", 0) == ["script_argument"]
+        assert logged(port, "EVAL", "return ARGV[1] + 1", 0) == ["script_failed"]
+        server.call("CONFIG", "SET", "maxmemory", 1)
+        assert logged(port, "SET", "a", 1) == ["oom"]
+        server.call("CONFIG", "SET", "maxmemory", 0)
+        server.call("REPLICAOF", LOOPBACK, closed)
+        assert logged(port, "SET", "a", 1) == ["readonly"]
+        server.call("CONFIG", "SET", "requirepass", "secret")
+        assert logged(port, "GET", "a") == ["no_password"]
+
+
+def test_explains_failed_server_starts(tmp_path):
+    def failed_start(*settings: str) -> str:
+        command = [binaries.find_embedded(), "--bind", LOOPBACK, "--dir", tmp_path]
+        command += ["--port", str(ports.free_port()), *settings]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+        assert ended.returncode
+        return ended.stdout + ended.stderr
+
+    with start_server(tmp_path, "--appendonly", "yes") as server:
+        server.call_all([("SET", "a", "b" * 100), ("SAVE",)])
+        assert ids(failed_start("--port", str(server.port))) == ["port_taken"]
+    healthy = (tmp_path / "server.log").read_text()
+    assert judged(healthy).exit_status == 0
+    assert ids(failed_start("--requirepass")) == ["config"]
+
+    snapshot = (tmp_path / "dump.rdb").read_bytes()
+    (tmp_path / "dump.rdb").write_bytes(b"REDIS0079" + snapshot[9:])
+    assert ids(failed_start())[0] == "data_newer"
+    (tmp_path / "dump.rdb").write_bytes(snapshot[:-20])
+    assert ids(failed_start()) == ["data_damaged"]
+    next(tmp_path.glob("appendonlydir/*.incr.aof")).write_bytes(b"damaged\r\n")
+    damaged = failed_start("--appendonly", "yes")
+    assert ids(damaged) == ["data_damaged"]
+    assert judged(healthy + damaged).is_wrong_now
+    assert judged(damaged + healthy).is_wrong_now  # the times decide, not the order
+    with start_server(tmp_path / "later"):
+        assert not judged(damaged + (tmp_path / "later/server.log").read_text()).is_wrong_now
+
+
+def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
+    def compared(port: int):
+        log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
+        result = run.examine([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
+        return result, {finding.id: finding for finding in result.found}
+
+    with start_server(tmp_path, "--maxmemory", "100mb") as server:
+        result, found = compared(server.port)
+        assert result.found[0].id == "logs.readonly"
+        assert "another server" in found["logs.readonly"].why
+        assert not found["logs.oom"].is_wrong_now
+        assert "persistence.appendonly" in found
+        server.call_all(
+            [("REPLICAOF", LOOPBACK, ports.free_port()), ("CONFIG", "SET", "maxmemory", 1)]
+        )
+        _, found = compared(server.port)
+        assert not [name for name in found if name.startswith("logs.")]
+        assert "reconnectOnError" in found["role"].do
+        assert 'in the log: "OOM command not allowed": once' in found["memory.used"].seen
+        assert found["memory.used"].is_wrong_now
+    result, found = compared(server.port)
+    assert set(found) == {"logs.readonly", "logs.oom"}
+    assert "the server was not examined" in result.unseen[0].reason
+
+
+def test_merges_log_and_server_findings(tmp_path):
+    with start_server(tmp_path, "--save", "1000 1") as server:
+
+        def refusals(*ignore: str) -> list[tuple[str, bool]]:
+            with pytest.raises(redis.ResponseError) as refused:
+                redis.Redis(LOOPBACK, server.port).set("a", 1)
+            log = io.BufferedReader(io.BytesIO(f"ReplyError: {refused.value}".encode()))
+            found = run.examine(
+                [("log", log)], "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore
+            )
+            return [
+                (finding.id, "in the log" in finding.seen)
+                for finding in found.found
+                if finding.is_wrong_now
+            ]
+
+        server.call("CONFIG", "SET", "min-replicas-to-write", 1)
+        assert refusals() == [("replicas", True)]
+        assert refusals("replicas") == [("logs.noreplicas", False)]
+        (tmp_path / "dump.rdb").mkdir()
+        server.call_all([("CONFIG", "SET", "min-replicas-to-write", 0), ("BGSAVE",)])
+        wait_until(lambda: server.info("persistence")["rdb_last_bgsave_status"] == "err", "failure")
+        assert refusals() == [("ping", True)]
+
+
+def test_merge_table_names_existing_findings():
+    documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
+    assert findings.ON_SERVER.keys() <= kinds.load().keys()
+    names = {name.split()[0] for some in findings.ON_SERVER.values() for name in some}
+    assert [name for name in names if f"`{name}`" not in documented] == []
+
+
+@pytest.mark.slow
+def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
+    piped = subprocess.run(
+        ["sturdis", "doctor", "--logs", "-", "--json"],
+        input=READONLY, capture_output=True, text=True, env=with_sturdis(), check=False,
+    )  # fmt: skip
+    assert piped.returncode == 1
+    assert [finding["id"] for finding in json.loads(piped.stdout)["findings"]] == ["logs.readonly"]
+    log = tmp_path / "worker.log.gz"
+    log.write_bytes(gzip.compress(OOM.encode()))
+    assert "critical[logs.oom]" in sturdis("doctor", "--logs", str(log)).stdout
+    assert sturdis("doctor", "--logs", str(log), "--ignore", "logs.oom").returncode == 0
+    log.write_bytes(log.read_bytes()[:-12])
+    assert sturdis("doctor", "--logs", str(log)).returncode == 2
+    missing = sturdis("doctor", "--logs", "AUTH private-password")
+    assert missing.returncode == 2
+    assert "private" not in missing.stderr
+
+
+def examined(log: str, target: str):
+    return run.examine([("log", io.BufferedReader(io.BytesIO(log.encode())))], "log", target)
+
+
+def node(code: str, *flags: str) -> str:
+    command = [tiers.program("node"), *flags, "-e", f"(async () => {{ {code}; process.exit() }})()"]
+    ended = subprocess.run(
+        command,
+        cwd=SUPPORT.parent / "bullmq",
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    return ended.stdout + ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("user", "cause"), [("private", "does not exist"), ("old", "switched off"), ("app", "is wrong")]
+)
+def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
+    with start_server(tmp_path) as server:
+        server.call_all([("ACL", "SETUSER", "old", ">a"), ("ACL", "SETUSER", "app", "on", ">b")])
+        with pytest.raises(redis.RedisError) as refused:
+            redis.Redis(LOOPBACK, server.port, username=user, password="a", retry=None).ping()
+        finding = examined(str(refused.value), f"redis://{LOOPBACK}:{server.port}").found[0]
+    assert cause in finding.why
+    assert " Or " not in finding.why
+    assert "private" not in repr(finding)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
+    authority = Authority(tmp_path / "ca")
+    with start_tls_server(
+        tmp_path / "tls", authority, authority.certificate("s", "redis.test")
+    ) as tls:
+
+        def add_job(options: str) -> str:
+            return node(f"""
+                const queue = new (require('bull'))('a', 'rediss://{LOOPBACK}:{tls.port}',
+                    {{ redis: {{ {options} }} }});
+                queue.on('error', (error) => (console.error(error), process.exit()));
+                await queue.add({{}}).then((job) => console.log(job.id), console.error)""")
+
+        assert "Bull 3 the option `redis: { tls: {} }`" in judged(add_job("")).found[0].do
+        ca = f"require('fs').readFileSync('{authority.ca}')"
+        assert add_job(f"tls: {{ ca: {ca}, servername: 'redis.test' }}").startswith("1\n")
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):
+    with start_server(tmp_path) as server:
+        log = node(f"""
+            const {{ Queue, QueueEvents, Worker }} = require('bullmq-5');
+            const connection = {{ host: '{LOOPBACK}', port: {server.port} }};
+            const queue = new Queue('a', {{ connection }});
+            const events = new QueueEvents('a', {{ connection }});
+            await events.waitUntilReady();
+            await queue.upsertJobScheduler('s', {{ pattern: '99 * * * *' }}).catch(console.error);
+            const fail = async () => {{ throw new Error('no stock') }};
+            const worker = new Worker('a', fail, {{ connection }});
+            const failed = require('events').once(worker, 'failed');
+            await (await queue.add('a', {{}})).waitUntilFinished(events).catch(console.error);
+            console.error((await failed)[1]);
+            const bull = new (require('bull'))('b', {{ redis: connection }});
+            bull.process(fail);
+            const job = await bull.add({{}});
+            await job.finished().catch(console.error);
+            await job.finished().catch(console.error)""")
+    result = judged(log)
+    assert [(error.signature, error.count) for error in result.other_errors] == [
+        ("Error: no stock", 4)
+    ], log
+    assert [finding.id for finding in result.found] == ["logs.thrown"]

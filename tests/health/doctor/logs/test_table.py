@@ -1,0 +1,125 @@
+"""The table of messages agrees with itself, with its sources, and with the manual."""
+
+import re
+from pathlib import Path
+
+import pytest
+import redis
+
+from sturdis.health.doctor import clients
+from sturdis.health.doctor.logs import confirm, evidence, findings, kinds, timeline
+from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.verify.checks.server_errors import REFUSALS
+from sturdis.model import providers, servers
+from tests.documents import ROOT
+
+pytestmark = pytest.mark.pure
+
+MODULES = ROOT / "tests/bullmq/node_modules"
+VALUES = {
+    "{}": "x", "{n}": "12", "{address}": "10.0.0.1:6379", "{host}": "cache", "{command}": "eval",
+    "{policy}": "allkeys-lru", "{slot}": "12", "{id}": "7", "{name}": "cache:6379",
+}  # fmt: skip
+
+
+def sample(message: kinds.Message) -> bytes:
+    line = re.sub(r"\{[a-z]*\}", lambda field: VALUES[field[0]], message.text)
+    return f"failed: {line}\n    at Job.asJSON (/bullmq/ioredis/x.js:1:1)\n".encode()
+
+
+def test_each_message_is_found_as_its_kind():
+    missed = [
+        message.text
+        for message in kinds.messages()
+        if message.kind.id not in scan([sample(message)]).certain
+    ]
+    assert not missed
+
+
+def test_each_problem_has_a_cause_and_a_cure():
+    for message in {message.kind.id: message for message in kinds.messages()}.values():
+        for finding in findings.judge("log", scan([sample(message)])).found:
+            assert all((finding.what, finding.why, finding.do)), finding.id
+            assert not re.search(r"\{(?!bull)\w+\}", finding.do), finding.id
+
+
+def test_references_to_kinds_are_valid():
+    table = kinds.load()
+    named = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
+    named |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
+    for kind in table.values():
+        named |= {*kind.follows, *kind.echoes, *kind.only_with, kind.narrows}
+    assert named - table.keys() == {"", "connection"}
+
+
+def test_table_covers_the_errors_of_other_commands():
+    table = kinds.load()
+    assert REFUSALS.keys() - {kind.refusal for kind in table.values()} == {"READONLY"}
+    damaged = [message.text for message in kinds.messages() if message.kind.id == "data_damaged"]
+    for words in servers.LOADING_FAILED.split("|"):
+        assert any(words.removeprefix("RDB (?:").strip(")") in text for text in damaged), words
+    for message in kinds.messages():
+        if message.kind.id == "quota":
+            assert providers.is_command_quota(f"ERR {message.text}")
+
+
+@pytest.mark.tier("older-bullmq")
+def test_messages_match_client_sources():
+    checked = 0
+    for message in kinds.messages():
+        package, _, path = message.source.partition(" ")
+        file = (Path(redis.__file__).parent if package == "redis-py" else MODULES / package) / path
+        # redis-py's utils.py composes its messages, and loggers add the class of an error.
+        if file.is_file() and path != "utils.py":
+            source = set(re.findall(rb"[a-z0-9]+", file.read_bytes().lower()))
+            missing = {word for word in message.words - source if not word.isdigit()}
+            missing = {word for word in missing if not word.endswith(b"error")}
+            assert missing <= {b"active", b"delayed", b"failed", b"completed"}, message.text
+            checked += 1
+    assert checked > 70
+
+
+@pytest.mark.slow
+@pytest.mark.tier("older-bullmq")
+def test_ignores_logged_lua_source():
+    """ioredis logs the arguments of a refused EVAL."""
+    scripts = [*MODULES.glob("bull*/dist/esm/commands/**/*.lua")]
+    scripts += MODULES.glob("bull/lib/commands/*.lua")
+    assert len(scripts) > 100
+    for script in {path.read_text(): path for path in scripts}.values():
+        assert not scan([repr(script.read_text()).encode()]).certain, script
+
+
+def test_the_manual_lists_every_kind():
+    documented = re.findall(r"`logs\.([a-z0-9_]+)`", (ROOT / "docs/logs.md").read_text())
+    problems = {kind.id for kind in kinds.load().values() if kind.severity}
+    assert set(documented) == problems
+
+
+def test_causes_name_only_declared_facts_and_options():
+    table = kinds.load()
+    causes = [cause for kind in table.values() for cause in kind.causes]
+    facts = {name for cause in causes for name in (*cause.shown_by, *cause.ruled_out_by)}
+    assert facts - {f"logs.{name}" for name in table} == evidence.FACTS.keys()
+    used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
+    rules = "".join(
+        path.read_text() for path in (ROOT / "src/sturdis/health/doctor/judge").glob("*.py")
+    )
+    used |= set(re.findall(r"""\.change\(["'](\w+)""", rules))
+    assert used == clients.options().keys()
+    for option in clients.options().values():
+        assert {*option.code, *option.environment} <= {*clients.FALLBACKS, "node", "any"}
+
+
+@pytest.mark.parametrize("client", ["n8n", "node-redis", "glide", "bun", "python"])
+def test_other_clients_get_no_options_of_ioredis(client):
+    of_ioredis = re.compile(
+        r"maxRetriesPerRequest|reconnectOnError|keepAlive|family|commandTimeout|retryStrategy"
+        r"|enableReadyCheck|Redis\.Cluster|new Redis\(|sentinelTLS|lazyConnect|ioredis"
+    )
+    only_with_ioredis = {"retries_option", "bull_client", "no_ioredis"}
+    for kind in kinds.load().values():
+        if kind.id not in only_with_ioredis:
+            assert not of_ioredis.search(clients.Library(client).advice([*kind.causes, kind])), (
+                kind.id
+            )

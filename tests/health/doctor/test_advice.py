@@ -1,0 +1,451 @@
+"""Whatever `verify` and `doctor` say to type: typing it never costs data, on any kind of server."""
+
+import contextlib
+import json
+import re
+import shlex
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from sturdis.access.local import ports
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from tests import matrix
+from tests.support import faults
+from tests.support.faults import url_of
+from tests.support.running import running, sturdis, type_line
+from tests.support.servers import LOOPBACK, Server, answers, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+(STOCK,) = (row for row in matrix.ROWS if str(row) == "redis-7.0")
+
+ROUNDS = 4
+"""Looks after each of which everything is typed: advice may lead to further advice."""
+
+KEYS = 300
+
+COMMAND = re.compile(r"sturdis (?:cli|doctor|verify|copy) .*")
+"""A command in a line of advice, to the end of the line."""
+
+END = re.compile(r"    |; |, then |, or | && |, if ")
+"""What may follow a command in its line: an explanation, or the next command."""
+
+
+def commands_in(advice: str) -> Iterator[list[str]]:
+    """Yield the words of each command in a `do:`."""
+    for line in advice.splitlines():
+        for part in END.split(line):
+            if found := COMMAND.search(part):
+                with contextlib.suppress(ValueError):  # prose with an apostrophe
+                    yield shlex.split(found[0])[1:]
+
+
+@dataclass(frozen=True)
+class Kind:
+    """How a server is started, again and again."""
+
+    arguments: Sequence[str] = ()
+    conf: str = ""
+    """Its configuration file; empty: it has none."""
+    is_remade: bool = False
+    """Whether the file is written anew before each start, as in a pod."""
+
+    def command(self, program: str, folder: Path, port: int) -> list[str]:
+        file = folder / "redis.conf"
+        if self.conf and (self.is_remade or not file.exists()):
+            file.write_text(self.conf)
+        named = [str(file)] if self.conf else []
+        return [program, *named, "--port", str(port), "--dir", str(folder), *self.arguments]
+
+
+DEBIAN = "bind 127.0.0.1 -::1\nappendonly no\nappendfsync everysec\n"
+SNAPSHOTS = "appendonly no\nsave 900 1\nmaxmemory 0\nmaxmemory-policy volatile-lru\n"
+
+KINDS = {
+    "stock": Kind(),
+    "cache": Kind(("--save", "", "--maxmemory", "64mb", "--maxmemory-policy", "allkeys-lru")),
+    "append-only": Kind(("--appendonly", "yes")),
+    "file": Kind(conf=DEBIAN),
+    "pod": Kind(conf=SNAPSHOTS, is_remade=True),
+    "pod-append-only": Kind(conf="appendonly yes\nsave 900 1\n", is_remade=True),
+    "renamed": Kind(("--rename-command", "CONFIG", "")),
+    "forbidden": Kind(("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-config")),
+}
+
+
+@contextlib.contextmanager
+def started(kind: Kind, folder: Path, port: int) -> Iterator[Server]:
+    command = kind.command(STOCK.server, folder, port)
+    with (folder / "log").open("ab") as log, subprocess.Popen(command, stdout=log) as process:
+        try:
+            wait_until(lambda: answers(port, process, "+PONG"), "PONG")
+            yield Server(port, process)
+        finally:
+            process.kill()
+
+
+def fill(server: Server) -> None:
+    with Link(Address(LOOPBACK, server.port)) as link:
+        link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(KEYS)])
+    faults.fill_a_queue(server)
+
+
+def advice(url: str) -> list[list[str]]:
+    """Return every command that a look at the server says to type."""
+    checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
+    found = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
+    return [words for item in (*checks, *found) for words in commands_in(item["do"])]
+
+
+def type_everything(url: str) -> list[str]:
+    typed: list[str] = []
+    for _round in range(ROUNDS):
+        commands = [words for words in advice(url) if shlex.join(words) not in typed]
+        if not commands:
+            break
+        for words in commands:
+            sturdis(*words, *(("--yes",) if "--append-only" in words else ()))
+            typed.append(shlex.join(words))
+    return typed
+
+
+def size(server: Server) -> int:
+    """Return the keys, and the jobs in the queue."""
+    count = server.call("DBSIZE")
+    waiting = server.call("LLEN", f"bull:{faults.ODD}:wait")
+    assert isinstance(count, int)
+    assert isinstance(waiting, int)
+    return count + waiting
+
+
+def end(server: Server, how: str) -> None:
+    if how == "kill":
+        server.process.kill()
+    else:
+        server.process.terminate()
+    server.process.wait()
+
+
+def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) -> int:
+    """Return what is left after `act` and a restart."""
+    folder.mkdir()
+    port = ports.free_port()
+    with started(kind, folder, port) as server:
+        fill(server)
+        act(server)
+        end(server, how)
+    with started(kind, folder, port) as server:
+        return size(server)
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+@pytest.mark.parametrize(
+    ("kind", "how"), [*((kind, "terminate") for kind in KINDS), ("stock", "kill"), ("file", "kill")]
+)
+def test_following_advice_never_loses_data(tmp_path, kind, how):
+    without = left(tmp_path / "without", KINDS[kind], how, lambda _server: None)
+    assert without or how == "kill" or kind == "cache", "or this test proves nothing"
+    typed: list[str] = []
+    with_advice = left(
+        tmp_path / "with", KINDS[kind], how, lambda it: typed.extend(type_everything(url_of(it)))
+    )
+    assert typed
+    assert with_advice >= without, typed
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_advised_start_keeps_data_after_a_kill(tmp_path):
+    port = ports.free_port()
+    with started(KINDS["stock"], tmp_path, port) as server:
+        fill(server)
+        everything = size(server)
+        type_everything(url_of(server))
+        checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
+        (lasting,) = (item["do"] for item in checks if item["id"] == "persistence.lasting")
+        added = re.findall(r"`(--appendonly yes)`", lasting)
+        assert added, lasting
+        server.kill()
+    with started(Kind(added[0].split()), tmp_path, port) as server:
+        assert size(server) == everything
+
+
+def judged(url: str, check: str) -> dict[str, str]:
+    checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
+    return next(item for item in checks if item["id"] == check)
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_advised_policy_change_persists(tmp_path):
+    evicting = Kind(conf="appendonly yes\nmaxmemory 64mb\nmaxmemory-policy allkeys-lru\n")
+    port = ports.free_port()
+    with started(evicting, tmp_path, port) as server:
+        fill(server)
+        assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
+        server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
+        found = judged(url_of(server), "settings.lasting")
+        assert found["verdict"] == "warn"
+        with (tmp_path / "redis.conf").open("a") as conf:
+            conf.writelines(f"{line}\n" for line in re.findall(r"`(maxmemory[^`]*)`", found["do"]))
+        left = judged(url_of(server), "settings.lasting")["do"]
+        assert "`" not in left, "only a snapshot is left to take"
+        server.kill()
+    with started(evicting, tmp_path, port) as server:
+        assert server.info("memory")["maxmemory_policy"] == "noeviction"
+        assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_data_survives_a_start_command_that_disables_aof(tmp_path):
+    overridden = Kind(("--appendonly", "no", "--save", ""), conf=DEBIAN)
+    port = ports.free_port()
+    with started(overridden, tmp_path, port) as server:
+        fill(server)
+        everything = size(server)
+        type_everything(url_of(server))
+        found = judged(url_of(server), "persistence.lasting")
+        assert found["verdict"] == "warn"
+        assert "bgsave" in found["do"]
+        wait_until(
+            lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
+        )
+        server.kill()
+    with started(overridden, tmp_path, port) as server:
+        assert server.info("persistence")["aof_enabled"] == "0"
+        assert size(server) == everything
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
+    port = ports.free_port()
+    with started(KINDS["stock"], tmp_path, port) as server:
+        fill(server)
+        everything = size(server)
+        server.call("SAVE")
+        server.kill()
+    with started(KINDS["append-only"], tmp_path, port) as server:
+        assert size(server) == 0
+        server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
+        loaded = judged(url_of(server), "persistence.loaded")
+        assert loaded["verdict"] == "fail"
+        found = judged(url_of(server), "settings.lasting")["do"]
+        (snapshot,) = (line for line in found.splitlines() if "bgsave" in line)
+        type_line(snapshot)
+        wait_until(
+            lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
+        )
+        type_line(loaded["do"].splitlines()[0])  # suggests the same copy
+        server.kill()
+    (copy,) = tmp_path.glob("*.rdb.copy")
+    copy.rename(tmp_path / "dump.rdb")
+    with started(KINDS["stock"], tmp_path, port) as server:
+        assert size(server) == everything
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_advice_to_persist_settings_includes_a_changed_dir(tmp_path):
+    other = tmp_path / "other"
+    other.mkdir()
+    movable = Kind(("--enable-protected-configs", "yes"))
+    with started(movable, tmp_path, ports.free_port()) as server:
+        fill(server)
+        server.call("CONFIG", "SET", "dir", str(other))
+        type_everything(url_of(server))
+        assert f"`--dir {other}`" in judged(url_of(server), "persistence.lasting")["do"]
+
+
+@pytest.mark.tier(STOCK.tier)
+def test_manually_promoted_replica_may_revert_on_restart(tmp_path):
+    with started(KINDS["append-only"], tmp_path, ports.free_port()) as server:
+        server.call("REPLICAOF", "NO", "ONE")
+        assert judged(url_of(server), "settings.lasting")["verdict"] == "warn"
+
+
+@pytest.mark.tier(STOCK.tier)
+def test_reset_statistics_raise_no_finding(tmp_path):
+    limited = ("--maxmemory", "300mb", "--save", "")
+    healthy = Kind((*KINDS["append-only"].arguments, *limited))
+    with started(healthy, tmp_path, ports.free_port()) as server:
+        server.call("CONFIG", "RESETSTAT")
+        assert judged(url_of(server), "persistence.lasting")["verdict"] == "n/a"
+        found = json.loads(sturdis("doctor", url_of(server), "--json").stdout)["findings"]
+        assert "persistence.lasting" not in {one["id"] for one in found}
+
+
+@pytest.mark.tier(STOCK.tier)
+def test_unwritable_config_file_is_left_to_the_user(tmp_path):
+    with started(KINDS["file"], tmp_path, ports.free_port()) as server:
+        fill(server)
+        (tmp_path / "redis.conf").unlink()
+        (tmp_path / "redis.conf").mkdir()
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
+        do = judged(url_of(server), "persistence.lasting")["do"]
+        assert "config rewrite" not in do
+        assert "`appendonly yes`" in do
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
+    shared, own = tmp_path / "shared", tmp_path / "own"
+    shared.mkdir()
+    own.mkdir()
+    kind, port = KINDS["stock"], ports.free_port()
+    with started(kind, shared, ports.free_port()) as server:
+        fill(server)
+        with started(kind, shared, port) as neighbour:
+            neighbour.call("SET", "its", "own")
+            neighbour.call("SAVE")
+            do = judged(url_of(server), "persistence.folder")["do"]
+            switch_on = judged(url_of(server), "persistence.appendonly")["do"]
+            assert switch_on.startswith("persistence.folder comes first")
+            type_everything(url_of(server))
+            assert server.info("persistence")["aof_enabled"] == "0"
+            neighbour.kill()
+        with started(kind, shared, port) as neighbour:
+            assert neighbour.call("GET", "its") == b"own"
+        (move,) = (line for line in do.splitlines() if "sturdis migrate" in line)
+        with started(KINDS["append-only"], own, ports.free_port()) as new:
+            type_line(move.replace("ADDRESS", f"{url_of(new)} --yes"))
+            assert size(new) == size(server)
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+@pytest.mark.parametrize("how", ["the same file", "included"])
+def test_shared_config_file_is_not_rewritten(tmp_path, how):
+    conf, others = "appendonly no\n", tmp_path / "others"
+    others.mkdir()
+    kind = Kind(conf=conf)
+    if how == "included":
+        other_kind, folder = Kind(conf=f"include {tmp_path}/redis.conf\n"), others
+    else:
+        other_kind, folder = Kind(("--dir", str(others)), conf), tmp_path
+    with (
+        started(kind, tmp_path, ports.free_port()) as server,
+        started(other_kind, folder, ports.free_port()) as other,
+    ):
+        fill(server)
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
+        assert server.info("persistence")["aof_enabled"] == "1"
+        assert str(other.port) in judged(url_of(server), "persistence.lasting")["do"]
+    assert (tmp_path / "redis.conf").read_text() == conf
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_shared_folder_with_separate_files_is_healthy(tmp_path):
+    named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))
+    with (
+        started(KINDS["stock"], tmp_path, ports.free_port()) as server,
+        started(named, tmp_path, ports.free_port()),
+    ):
+        fill(server)
+        server.call("BGSAVE")  # a process in the same folder for a moment
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
+        with started(KINDS["stock"], tmp_path, ports.free_port()):
+            assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
+    with (
+        started(KINDS["stock"], tmp_path, ports.free_port()) as server,
+        started(Kind(("--dbfilename", "other.rdb")), tmp_path, ports.free_port()) as other,
+    ):
+        fill(server)
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        other.call("CONFIG", "SET", "appendonly", "yes")
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert "would replace" in judged(url_of(server), "persistence.appendonly")["do"]
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode != 0
+        server.call("CONFIG", "SET", "appendonly", "yes")
+        assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
+
+
+FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit", "appendonly-off")
+
+
+@pytest.mark.slow
+@pytest.mark.tier(STOCK.tier)
+@pytest.mark.parametrize("fault", FULL)
+def test_advice_for_a_failing_server_loses_nothing(tmp_path, fault):
+    sizes: list[int] = []
+
+    def act(server: Server) -> None:
+        faults.FAULTS[fault][0](server)
+        sizes.append(size(server))
+        type_everything(url_of(server))
+        sizes.append(size(server))
+
+    restarted = left(tmp_path / "data", KINDS["append-only"], "terminate", act)
+    before, after = sizes
+    assert after >= before
+    assert restarted >= before or fault == "appendonly-off"
+
+
+def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
+    evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "volatile-lru")
+    with start_server(tmp_path / "data", *evicting) as server:
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:6.3.0")
+        server.call_all([("SET", f"cache:{key}", "x" * 1000, "EX", 9999) for key in range(5000)])
+        assert server.info("stats")["evicted_keys"] != "0"
+        told = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
+    assert "make room first" in told
+    assert "maxmemory-policy noeviction" not in told
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
+    evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
+    with start_server(tmp_path / "data", *evicting) as server:
+        with Link(Address(LOOPBACK, server.port)) as link:
+            link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(5000)])
+        faults.fill_a_queue(server)
+        assert server.info("stats")["evicted_keys"] != "0"
+        commands = [words for words in advice(url_of(server)) if "maxmemory-policy" in words]
+        assert commands
+        for words in reversed(commands) if is_reversed else commands:
+            sturdis(*words)
+            assert server.call("SET", "new", "x" * 1000) == b"OK", words
+        assert server.info("memory")["maxmemory_policy"] == "noeviction"
+
+
+@pytest.mark.slow
+def test_advice_for_up_loses_nothing(tmp_path):
+    data = ("--data", str(tmp_path / "data"))
+    with running(*data) as up:
+        for number in range(KEYS):
+            up.cli("set", f"key:{number}", "x")
+        up.cli("config", "set", "maxmemory-policy", "allkeys-lru")
+        up.cli("config", "set", "appendonly", "no")
+        assert type_everything(up.url)
+    with running(*data) as up:
+        assert up.cli("dbsize").strip() == str(KEYS)
+
+
+def test_parses_commands_from_advice():
+    told = (
+        "sturdis cli --target redis://h config set save ''\n"
+        "sturdis cli client list    shows who; or sturdis doctor --heal\n"
+        "fix the disk, then sturdis verify redis://h; it's slow"
+    )
+    assert list(commands_in(told)) == [
+        ["cli", "--target", "redis://h", "config", "set", "save", ""],
+        ["cli", "client", "list"],
+        ["doctor", "--heal"],
+        ["verify", "redis://h"],
+    ]

@@ -1,0 +1,381 @@
+"""What is said about a data folder, typed as it is printed: no key is lost by it."""
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.access.local.survey import find_server
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.aof.forms import FolderServer
+from sturdis.text.pasteable import commands_last
+from tests import matrix
+from tests.support import start_corpus
+from tests.support.faults import persistence, url_of
+from tests.support.running import (
+    Up,
+    error_code,
+    running,
+    sturdis,
+    sturdis_of_an_ordinary_user,
+    type_line,
+)
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+AOF = ("--appendonly", "yes", "--appendfsync", "always")
+"""A server that is killed during an fsync would lose its last writes."""
+NOBODY = FolderServer(0)
+UP = ("--server", "embedded", "--port", "0", "--metrics-port", "0")
+
+
+PROGRAMS = ("sturdis cli", "sturdis doctor", "cp ", "mkdir ", "test ")
+
+
+def type_all(advice: str) -> list[str]:
+    """Type each line of advice that is a command, in a shell, as far as its explanation."""
+    lines = [line.strip().partition("    ")[0] for line in advice.splitlines()]
+    lines = [f"{line} --yes" if line.endswith("--append-only") else line for line in lines]
+    typed = [line for line in lines if line.startswith(PROGRAMS)]
+    for line in typed:
+        type_line(line)
+    return typed
+
+
+def fill(server: Server, name: str, count: int) -> None:
+    server.call("MSET", *(word for number in range(count) for word in (f"{name}{number}", "v")))
+
+
+def advice_of(answer: subprocess.CompletedProcess[str]) -> str:
+    return answer.stderr[answer.stderr.index("\ndo: ") + 5 :]
+
+
+def end(server: Server) -> None:
+    """End it as a person does who was told to wait for the rewrite."""
+    wait_until(lambda: persistence(server, "aof_rewrite_in_progress") == "0", "the rewrite")
+    server.process.terminate()
+    server.process.wait()
+
+
+@pytest.mark.slow
+def test_advice_saves_in_memory_data_first(tmp_path):
+    data = tmp_path / "my data"
+    with start_server(data) as server:
+        fill(server, "old", 3)
+        server.call("SAVE")
+        fill(server, "new", 5)
+        told = sturdis("repair", str(data))
+        up = sturdis("up", "--data", str(data), *UP)
+        (found,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
+        assert error_code(told) == error_code(up) == "data.locked"
+        assert "it has 8 keys, and dump.rdb 3" in told.stderr
+        assert found["id"] == "persistence.appendonly"
+        for other in (up.stderr, told.stderr):
+            assert all(line in other for line in commands_last(found["do"]).splitlines())
+        assert type_all(found["do"])
+        end(server)
+    for settings in (AOF, ()):
+        with start_server(data, *settings) as server:
+            assert server.call("DBSIZE") == 8
+
+
+@pytest.mark.slow
+def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
+    data = tmp_path / "data"
+    with start_server(tmp_path / "other") as server:
+        fill(server, "good", 20)
+        server.call("SAVE")
+    with start_server(data) as server:
+        server.call("SET", "only", "1")
+        shutil.copy(tmp_path / "other/dump.rdb", data)
+        told = sturdis("repair", str(data))
+        assert "it has 1 keys, and dump.rdb 20, so it may have started empty" in told.stderr
+        type_all(advice_of(told))
+        end(server)
+    (tmp_path / "kept").mkdir()
+    shutil.copy(data / "dump.rdb.copy", tmp_path / "kept/dump.rdb")
+    for folder, settings, keys in (
+        (data, AOF, 1),
+        (tmp_path / "kept", (), 20),
+        (data, (), 20),
+    ):
+        with start_server(folder, *settings) as server:
+            assert server.call("DBSIZE") == keys
+
+
+def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
+    data = tmp_path / "data"
+    data.mkdir()
+    (data / "dump.rdb").write_bytes(start_corpus.EMPTY_BASE)
+    with start_server(data, *AOF, "--appenddirname", "aof", "--dbfilename", "other.rdb") as server:
+        fill(server, "key", 9)
+    told = sturdis("repair", str(data))
+    assert error_code(told) == "data.manifest"
+    assert "aof/appendonly.aof.manifest" in told.stderr
+    assert "aof/appendonly.aof.manifest" in sturdis("doctor", "--data", str(data)).stdout
+    type_all(advice_of(told))
+    with start_server(data, *AOF) as server:
+        assert server.call("DBSIZE") == 9
+
+
+def test_custom_named_manifest_is_not_reported_missing(tmp_path):
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    with start_server(data, *AOF, "--appendfilename", "other.aof") as server:
+        fill(server, "key", 9)
+    for name in {path.name for path in data.iterdir()} - {"appendonlydir"}:
+        (data / name).unlink()
+    told = sturdis("up", *UP, "--data", str(data))
+    assert error_code(told) == "data.manifest"
+    shutil.copytree(data, copy)
+    (move,) = (line.strip() for line in advice_of(told).splitlines() if " mv " in line)
+    type_line(move.partition("    ")[0].replace(str(data), str(copy)))
+    with running("--server", "embedded", "--data", str(copy)) as up:
+        assert up.cli("dbsize") == "9"
+        up.cli("set", "one", "more")
+        up.cli("bgrewriteaof")
+    with running("--data", str(copy)) as up:
+        assert up.cli("dbsize") == "10"
+
+
+def test_reports_a_second_manifest(tmp_path):
+    data = tmp_path / "data"
+    for name, count in (("other.aof", 9), ("appendonly.aof", 1)):
+        with start_server(data, *AOF, "--appendfilename", name) as server:
+            fill(server, name, count)
+    (data / "server.log").unlink()
+    with running("--server", "embedded", "--data", str(data)) as up:
+        assert "other.aof.manifest lists other data" in up.ready["note"]
+    assert "other.aof.manifest lists" in sturdis("doctor", "--data", str(data)).stdout
+
+
+def _is_rewritten(up: Up) -> bool:
+    told = up.cli("info", "persistence").split()
+    return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*told}
+
+
+def test_up_has_every_database_that_the_data_uses(tmp_path):
+    """With fewer, the FLUSHDB that a server loads would empty another one."""
+    data = tmp_path / "data"
+    with start_server(data, *AOF, "--databases", "300") as server:
+        fill(server, "key", 9)
+        with Link(Address(LOOPBACK, server.port, db=299)) as link:
+            link.call("SET", "its", "own")
+            link.call("FLUSHDB")
+            link.call("SET", "its", "last")
+    (data / "server.log").unlink()
+    for options in (("--server", "embedded"), (), ()):  # after a rewrite, too
+        with running("--data", str(data), *options) as up:
+            assert up.cli("dbsize") == "9"
+            assert "db299:keys=1" in up.cli("info", "keyspace")
+            up.cli("bgrewriteaof")
+            wait_until(partial(_is_rewritten, up), "the rewrite")
+
+
+@pytest.mark.slow
+def test_converts_the_newer_of_two_files(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        fill(server, "key", 7)
+        server.call("SAVE")
+    old = tmp_path / "data/appendonly.aof"
+    old.write_bytes(start_corpus.SET)
+    os.utime(old, (1_000_000_000, 1_000_000_000))
+    told = sturdis("repair", str(tmp_path / "data"))
+    assert error_code(told) == "data.single_file"
+    type_all(advice_of(told).replace(" && sturdis repair", " && sturdis repair --yes"))
+    with start_server(tmp_path / "data", *AOF) as server:
+        assert server.call("DBSIZE") == 7
+
+
+@pytest.mark.slow
+def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, *AOF) as server:
+        fill(server, "key", 30)
+    with start_server(data) as server:  # somebody forgot `appendonly yes`
+        assert server.call("DBSIZE") == 0
+        checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
+        (do,) = (item["do"] for item in checks if item["id"] == "persistence.appendonly")
+        type_all(do)
+        end(server)
+    kept = tmp_path / "kept"
+    kept.mkdir()
+    (data / "appendonlydir.copy").rename(kept / "appendonlydir")
+    with start_server(kept, *AOF) as server:
+        assert server.call("DBSIZE") == 30
+
+
+def switched_on(server: Server) -> dict[str, Any]:
+    answer = sturdis("doctor", url_of(server), "--append-only", "--yes", "--json")
+    assert answer.returncode == 0, answer.stderr
+    told: dict[str, Any] = json.loads(answer.stdout)
+    return told
+
+
+def forgotten(data: Path) -> None:
+    """Leave an append-only file with 30 keys where the next server is started without one."""
+    with start_server(data, *AOF) as server:
+        fill(server, "key", 30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_link", [False, True])
+def test_replaced_file_is_always_backed_up(tmp_path, is_link):
+    data = tmp_path / "data"
+    forgotten(data)
+    (data / "dump.rdb.bak").write_bytes(start_corpus.EMPTY_BASE)  # newer than all else
+    if is_link:
+        (data / "appendonlydir").rename(tmp_path / "fast")
+        (data / "appendonlydir").symlink_to(tmp_path / "fast")
+    with start_server(data) as server:
+        checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
+        (seen,) = (one["seen"] for one in checks if one["id"] == "persistence.appendonly")
+        assert f"{data}/appendonlydir was not loaded" in seen
+        (kept,) = switched_on(server)["kept"]
+        assert not switched_on(server)["changed"], "the same again"
+    (tmp_path / "restored").mkdir()
+    Path(kept).rename(tmp_path / "restored/appendonlydir")
+    with start_server(tmp_path / "restored", *AOF) as server:
+        assert server.call("DBSIZE") == 30
+
+
+@pytest.mark.slow
+def test_unreadable_folder_is_not_empty(tmp_path):
+    data = tmp_path / "data"
+    forgotten(data)
+    with start_server(data) as server:
+        data.chmod(0)
+        try:
+            answer = sturdis_of_an_ordinary_user("doctor", url_of(server), "--append-only", "--yes")
+            looked = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+        finally:
+            data.chmod(0o700)
+        assert error_code(answer) == "data.not_readable"
+        assert server.info("persistence")["aof_enabled"] == "0"
+        checks = {one["id"]: one["verdict"] for one in json.loads(looked.stdout)["checks"]}
+        assert checks["persistence.appendonly"] == "fail"
+
+
+@pytest.mark.slow
+def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data) as server:
+        fill(server, "key", 30)
+        server.call("SAVE")
+    with start_server(data, *AOF) as server:
+        data.chmod(0)
+        try:
+            looked = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+        finally:
+            data.chmod(0o700)
+        checks = {one["id"]: one["verdict"] for one in json.loads(looked.stdout)["checks"]}
+        assert checks["persistence.loaded"] == "n/a"
+
+
+@pytest.mark.slow
+def test_advised_snapshot_preserves_the_existing_one(tmp_path):
+    with start_server(tmp_path / "other") as server:
+        fill(server, "good", 20)
+        server.call("SAVE")
+    data = tmp_path / "data"
+    with start_server(data, *AOF) as server:
+        fill(server, "new", 3)
+        shutil.copy(tmp_path / "other/dump.rdb", data)
+        server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
+        checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
+        (do,) = (one["do"] for one in checks if one["id"] == "settings.lasting")
+        assert type_all(do)
+        wait_until(lambda: persistence(server, "rdb_saves") == "1", "the snapshot to begin")
+        wait_until(lambda: persistence(server, "rdb_bgsave_in_progress") == "0", "its end")
+    (data / "dump.rdb.copy").replace(data / "dump.rdb")
+    with start_server(data) as server:
+        assert server.call("DBSIZE") == 20
+
+
+@pytest.mark.slow
+def test_older_aof_is_used_only_if_chosen(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, *AOF) as server:
+        fill(server, "old", 2)
+    for path in (data / "appendonlydir").iterdir():
+        os.utime(path, (1_000_000_000, 1_000_000_000))
+    with start_server(data) as server:
+        fill(server, "new", 5)
+        server.call("SAVE")
+    program = str(binaries.find_embedded())
+    for command in (("doctor", "--data", str(data)), ("repair", str(data), "--server", program)):
+        assert "dump.rdb is newer than appendonlydir" in sturdis(*command).stdout
+    for choice, keys in (("    takes the newer", "5"), ("    takes the older", "2")):
+        copied = tmp_path / f"of {keys}"
+        shutil.copytree(data, copied, ignore=shutil.ignore_patterns("server.log"))
+        answer = sturdis("up", "--data", str(copied), *UP, "--", "true")
+        assert (answer.returncode, error_code(answer)) == (11, "data.newer_snapshot")
+        (line,) = (line for line in answer.stderr.splitlines() if line.endswith(choice))
+        type_line(line)
+        with running("--data", str(copied), "--server", program) as up:
+            assert up.cli("dbsize") == keys
+
+
+def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
+    data = tmp_path / "data"
+    with start_server(data) as server:
+        fill(server, "old", 5)
+        server.call("SAVE")
+    assert "would come up empty" in " ".join(sturdis("doctor", "--data", str(data)).stdout.split())
+    wait_until(lambda: time.time() > (data / "dump.rdb").stat().st_mtime + 1, "the next second")
+    with start_server(data, *AOF) as server:
+        fill(server, "new", 2)
+        told = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)
+    (finding,) = told["findings"]
+    keep, back = finding["do"].splitlines()
+    (data / "server.log").unlink()
+    with running("--data", str(data), "--server", "embedded") as up:
+        assert "started empty beside dump.rdb" in up.ready["note"]
+    for line in (keep, back):
+        type_line(line)
+    with running("--data", str(data), "--server", "embedded") as up:
+        assert up.cli("dbsize") == "5"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "row",
+    [pytest.param(row, id=str(row), marks=pytest.mark.tier(row.tier)) for row in matrix.ROWS],
+)
+def test_server_with_aof_and_snapshot_needs_no_choice(row, tmp_path):
+    data = tmp_path / "data"
+    with start_server(data, *AOF, "--save", "3600 1", server=row.server) as server:
+        fill(server, "key", 9)
+        for number in range(200):  # some expire between the two looks
+            server.call("SET", f"lock{number}", "worker", "PX", 1 + 50 * number)
+        end(server)
+    for path in (data / "appendonlydir").iterdir():
+        os.utime(path, (1_000_000_000, 1_000_000_000))
+    (data / "server.log").unlink()
+    with running("--data", str(data), "--server", row.server) as up:
+        assert up.cli("exists", *(f"key{number}" for number in range(9))) == "9"
+        assert "newer" not in up.ready["note"]
+
+
+@pytest.mark.tier("mounts")
+def test_a_server_in_a_container_is_found_and_reached_there(tmp_path):
+    inside = ("unshare", "--map-root-user", "--net", "--", str(binaries.find_embedded()))
+    with subprocess.Popen(
+        [*inside, "--port", "6379", "--dir", str(tmp_path), "--save", ""], stdout=subprocess.DEVNULL
+    ) as process:
+        try:
+            wait_until(lambda: (find_server(tmp_path)[0] or NOBODY).address != "", "its port")
+            (tmp_path / "dump.rdb").write_bytes(start_corpus.EMPTY_BASE)
+            told = sturdis("repair", str(tmp_path))
+        finally:
+            process.kill()
+    enter = f"nsenter -t {process.pid} -n sturdis cli --target redis://127.0.0.1:6379 "
+    assert f"&& {enter}config set appendonly yes" in told.stderr

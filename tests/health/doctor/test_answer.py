@@ -1,0 +1,240 @@
+"""The answer says first whether jobs run, and accepted findings set no status."""
+
+import json
+import os
+import random
+import time
+from xml.etree import ElementTree as ET
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.cli.doctor import diagnoses
+from sturdis.cli.shared import junit
+from sturdis.cli.shared.output import Output
+from sturdis.errors import SpecError, UsageError
+from sturdis.health.doctor import run
+from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ranked
+from sturdis.health.doctor.facts import QueueSamples, Standstill
+from sturdis.health.doctor.history import Event, History
+from sturdis.health.verify import checks
+from sturdis.health.verify.masters import merge_reports
+from sturdis.model import ignore
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity, Verdict
+from sturdis.model.spec import Spec
+from sturdis.model.spec import file as specfile
+from tests.support import healthy_facts as healthy
+from tests.support.examining import OF_THE_MACHINE, require_short_answer
+from tests.support.faults import url_of
+from tests.support.live_facts import CALM, IDLE, WORKER, queue, sight
+from tests.support.running import sturdis
+from tests.support.servers import start_server
+
+CRITICAL, SERIOUS, MINOR = Severity
+NOW, DAY = 1_790_000_000, 86_400
+
+
+def problem(name: str, severity: Severity = CRITICAL, **more) -> Diagnosis:
+    return Diagnosis(name, severity, "what", "the evidence", "why", "do", **more)
+
+
+def paused(waited: float, *events: Event) -> Diagnoses:
+    """Judge a paused queue on a server without a memory limit."""
+    sample = replace(IDLE, is_paused=True)
+    samples = QueueSamples(sample, sample, standstill=Standstill(waited), history=History(events))
+    info = {**healthy.INFO, "server_time_usec": f"{NOW}000000"}
+    found = run.judge_server(Spec(), sight(queues=[samples], after=info))
+    return replace(found, found=ranked([problem("memory.maxmemory", SERIOUS), *found.found]))
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(("waited", "severity"), [(30, MINOR), (DAY, CRITICAL)])
+def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
+    first, _setting = paused(waited).found
+    assert (first.id, first.severity, first.since) == ("queue.paused", severity, NOW - waited)
+    assert (first.prefix, first.queue, first.is_wrong_now) == ("bull", "mails", True)
+
+
+@pytest.mark.pure
+def test_pause_is_dated_from_its_event():
+    assert paused(DAY, Event(60, "paused")).found[0].since == NOW - 60
+
+
+@pytest.mark.pure
+def test_the_answer_comes_first_and_settings_take_a_line():
+    both = replace(paused(DAY), notes=("a hint",))
+    brief = diagnoses.text(both, verbose=False)
+    assert brief.startswith("1 of 1 queue is in trouble\n\ncritical[queue.paused]")
+    assert "since 2026-09-20 14:13 UTC" in " ".join(brief.split())
+    assert "\n1 setting can lose jobs: sturdis verify" in brief
+    verbose = diagnoses.text(both, verbose=True)
+    for detail in ("the evidence", "a hint"):
+        assert (detail in brief, detail in verbose) == (False, True)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("seed", range(40))
+def test_any_result_is_short_and_hides_no_present_trouble(seed):
+    chance = random.Random(seed)  # noqa: S311
+    queues = [Queue("bull", f"q{number}") for number in range(chance.randint(1, 9))]
+    problems = []
+    for name in chance.sample(sorted(CATALOG), chance.randrange(12)):
+        finding = problem(name, chance.choice([*Severity]), is_over=seed % 4 == 0)
+        problems.append(finding.about(chance.choice(queues)) if chance.random() < 0.7 else finding)
+    texts = [f"word {number} " * chance.randint(1, 30) for number in range(chance.randrange(9))]
+    facts = [(str(chance.choice(queues)), text[:60]) for text in texts]
+    result = Diagnoses("x", ranked(problems), (), texts, coverage=Coverage(), queues=queues)
+    require_short_answer(replace(result, facts=facts))
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("seen", "jobs_now", "status"),
+    [
+        ({"queues": queue(CALM), "clients": [WORKER]}, "ok", 0),
+        ({"queues": queue(CALM), "clients": Unseen("refused")}, "ok", 0),
+        ({"queues": queue(IDLE), "clients": []}, "trouble", 1),
+        ({"queues": queue(CALM), "clients": [WORKER], "skipped": "more queues"}, "unknown", 3),
+        ({"queues": Unseen("SCAN is refused")}, "unknown", 3),
+        ({"queues": ()}, "unknown", 3),
+    ],
+)
+def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, capsys):
+    result = run.judge_server(Spec(), sight(**seen))
+    result = replace(result, found=[*result.found, problem("memory.maxmemory", SERIOUS)])
+    output = Output()
+    output.json = True
+    assert diagnoses.show(output, result, verbose=False, now=True) == status
+    assert (json.loads(capsys.readouterr().out)["jobs_now"], result.exit_status) == (jobs_now, 1)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("rule", "left"),
+    [
+        ("workers.none", []),
+        ("workers.none:dead", ["bull:mails[1]"]),
+        ("workers.none:{a}:dead", ["bull:dead", "bull:mails[1]"]),
+        ("*:d*", ["bull:mails[1]"]),
+        ("workers.*:mails[1]", ["bull:dead", "{a}:dead"]),
+        ("workers.none:dea", ["bull:dead", "{a}:dead", "bull:mails[1]"]),
+        ("workers", ["bull:dead", "{a}:dead", "bull:mails[1]"]),
+        ("unseen.workers.none", ["bull:dead", "{a}:dead", "bull:mails[1]"]),
+    ],
+)
+def test_a_rule_accepts_only_what_it_names(rule, left):
+    queues = Queue("bull", "dead"), Queue("{a}", "dead"), Queue("bull", "mails[1]")
+    found = Diagnoses("x", [problem("workers.none").about(queue) for queue in queues], ())
+    result = accept(found, ignore.parse([rule]))
+    assert [one.place for one in result.found] == left
+    assert (len(result.accepted), result.exit_status) == (3 - len(left), int(bool(left)))
+
+
+@pytest.mark.pure
+def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
+    found = Diagnoses("x", [problem("memory.maxmemory")], ())
+    assert accept(found, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
+    assert accept(found, ignore.parse(["maxmemory.unset"])).counts == "no problems; 1 accepted"
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    "text", ["", ":mails", "workers.none:", "*", "*:*", "a b", "redis://:pw@h"]
+)
+def test_rejects_invalid_rule_without_printing_it(text):
+    with pytest.raises(UsageError) as refusal:
+        ignore.parse([text])
+    assert "pw@" not in refusal.value.what + refusal.value.why
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("text", ["workers.none:", "redis://h"])
+def test_reports_invalid_spec_rule_with_line_number(text):
+    with pytest.raises(SpecError) as refusal:
+        specfile.read(f"ignore:\n  - ping\n  - '{text}'\n", source="x")
+    assert "line 3" in refusal.value.why
+
+
+@pytest.mark.pure
+def test_accepted_unknowns_do_not_affect_the_status():
+    refused = Unseen("it is refused")
+    found = run.judge_server(Spec(), sight(clients=refused, memory=refused))
+    assert diagnoses.values(found)["unseen_ids"] == ["unseen.clients.list", "unseen.queues.memory"]
+    half = accept(found, ignore.parse(["unseen.clients.list"]))
+    assert (half.exit_status, half.unseen[0].ids) == (3, ("queues.memory",))
+    assert accept(half, ignore.parse(["queues.memory"])).exit_status == 0
+
+
+@pytest.mark.pure
+def test_unknown_and_failed_checks_are_accepted_separately():
+    unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unseen("SCAN is refused")))
+    rules = ignore.parse(["unseen.*"])
+    assert (unknown.exit_status, unknown.accepting(rules).exit_status) == (3, 0)
+    info = {**healthy.INFO, "role": "slave", "master_host": "h", "master_port": "0"}
+    failed = checks.check(Spec(), replace(healthy.HEALTHY, info=info))
+    assert failed.accepting(rules).exit_status == 1
+    accepted = failed.accepting(ignore.parse(["role"]))
+    (suite,) = ET.fromstring(junit.of_report(accepted))  # noqa: S314  our own
+    assert (accepted.exit_status, suite.get("failures")) == (0, "0")
+    assert accepted.counts.endswith(", 1 accepted")
+
+
+def keeping(*names: str):
+    queues = [QueueSnapshot(Queue("bull", name), {"completed": 20_000}) for name in names]
+    return replace(healthy.HEALTHY, queues=queues)
+
+
+@pytest.mark.pure
+def test_checks_are_accepted_per_queue_across_masters():
+    nodes = [
+        checks.check(Spec(), replace(keeping(name), address=f"redis://127.0.0.1:{port}"))
+        for port, name in enumerate(("audit", "mails"), 1)
+    ]
+    for report in (checks.check(Spec(), keeping("audit", "mails")), merge_reports("x", nodes, {})):
+        half = report.accepting(ignore.parse(["bullmq.retention:audit"]))
+        (left,) = (one for one in half.findings if one.check == "bullmq.retention")
+        assert (left.seen, half.verdict) == ("bull:mails: 20000 completed", Verdict.WARN)
+        assert "audit" not in left.do
+        assert report.accepting(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS
+
+
+@pytest.mark.pure
+def test_risk_of_1000_queues_prints_one_line():
+    names = [f"q{number}" for number in range(1_000)]
+    found = run.judge_server(Spec(), replace(sight(), server=keeping(*names)))
+    assert [one.queue for one in found.found if one.id == "bullmq.retention"] == names
+    text = diagnoses.text(replace(found, found=[problem("ping"), *found.found]), verbose=False)
+    assert "minor[bullmq.retention]: queues keep many finished jobs (1,000 queues)\n" in text
+    assert len(text.splitlines()) < 15
+
+
+@pytest.mark.slow
+def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
+    added = int(time.time()) - 3_600
+    with start_server(tmp_path / "data", "--appendonly", "no", "--maxmemory", "200mb") as server:
+        for job in (1, 2):  # the second is in no state
+            server.call("HSET", f"bull:dead:{job}", "timestamp", added * 1000, "opts", "{}")
+        server.call("LPUSH", "bull:dead:wait", 1)
+        server.call("SET", "bull:dead:id", 2)
+        url, environ = url_of(server), {**os.environ, "REDIS_URL": "redis://:secret@127.0.0.1:1"}
+        assert sturdis("queues", "check", url).returncode == 1
+        rules = ["workers.none:dead", "jobs.orphaned:dead", "persistence.*", *OF_THE_MACHINE]
+        (tmp_path / "sturdis.yaml").write_text(json.dumps({"ignore": rules}))
+        check = sturdis("queues", "check", url, cwd=tmp_path, env=environ)
+        verify = sturdis("verify", url, "--spec", "sturdis.yaml", "--json", cwd=tmp_path)
+        doctor = sturdis("doctor", url, "--json", "--ignore", "workers.nome", cwd=tmp_path)
+    assert (check.returncode, check.stdout.endswith("; 1 accepted\n")) == (0, True), check
+    assert check.stderr == (
+        "note: REDIS_URL is set, but not used: the command line names another target\n"
+    )
+    by_id = {one["id"]: one for one in json.loads(verify.stdout)["checks"]}
+    assert (verify.returncode, by_id["configuration"]["verdict"]) == (0, "n/a"), verify
+    assert by_id["persistence.appendonly"]["accepted"]
+    told = json.loads(doctor.stdout)
+    assert (doctor.returncode, told["findings"]) == (0, []), doctor
+    assert [one["queue"] for one in told["accepted"][:2]] == ["dead", "dead"]
+    assert 'workers.nome matches no finding; did you mean "workers.none"?' in doctor.stderr

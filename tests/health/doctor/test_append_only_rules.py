@@ -1,0 +1,60 @@
+"""What `doctor --append-only` decides before it changes anything."""
+
+from dataclasses import replace
+
+import pytest
+
+from sturdis.errors import DataError
+from sturdis.health.doctor.mend.append_only import OldFile, SwitchOnFacts, switch_on_plan
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Neighbour, NotVisible, OldSnapshot
+
+pytestmark = pytest.mark.pure
+
+COMMANDS = Commands(address="redis://h:6379")
+PLACE = "/data/appendonlydir"
+SEEN = SwitchOnFacts(
+    "redis://h:6379",
+    is_on=False,
+    place=PLACE,
+    data=1000,
+    old=None,
+    snapshot=None,
+    keys=5,
+    free=2000,
+)
+
+
+def refusal(seen):
+    with pytest.raises(DataError) as refused:
+        switch_on_plan(seen, COMMANDS)
+    return refused.value.code
+
+
+def test_enabled_aof_needs_no_change():
+    assert switch_on_plan(replace(SEEN, is_on=True, free=0), COMMANDS) is None
+
+
+def test_disk_must_fit_the_copy_and_two_rewrites():
+    assert switch_on_plan(SEEN, COMMANDS)
+    assert refusal(replace(SEEN, free=1999)) == "data.no_room"
+    assert refusal(replace(SEEN, old=OldFile(PLACE, 1))) == "data.no_room"
+
+
+@pytest.mark.parametrize("files", [None, ("/data/dump.rdb",)])
+def test_a_folder_that_another_server_writes_to_is_left_alone(files):
+    others = (Neighbour(1, "", ()), Neighbour(2, "", files))
+    assert refusal(replace(SEEN, neighbours=others)) == "data.locked"
+    assert switch_on_plan(replace(SEEN, neighbours=others[:1]), COMMANDS)
+
+
+def test_plan_lists_backups_and_unknowns():
+    snapshot = OldSnapshot("/data/dump.rdb", "/data/dump.rdb.copy", 5)
+    seen = replace(SEEN, old=OldFile(PLACE, 0), snapshot=snapshot)
+    kept = str(switch_on_plan(seen, COMMANDS))
+    assert "1. copy /data/appendonlydir (0B)" in kept
+    assert "2. keep /data/dump.rdb as /data/dump.rdb.copy" in kept
+    assert "3. BGSAVE" in kept
+    assert "BGSAVE" not in str(switch_on_plan(replace(seen, keys=4), COMMANDS))
+    hidden = str(switch_on_plan(replace(SEEN, neighbours=NotVisible("of root")), COMMANDS))
+    assert "of root" in hidden

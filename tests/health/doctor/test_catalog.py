@@ -1,0 +1,87 @@
+"""The catalog of findings agrees with the rules, with `watch` and with the manual."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from sturdis.errors import CODES
+from sturdis.health.doctor.catalog import CATALOG, REPORTED_BY_DOCTOR, Trait, ids_with
+from sturdis.health.doctor.logs import kinds
+from sturdis.health.verify.checks import CHECKS
+from sturdis.health.watch.ids import known_ids
+from sturdis.model.bullmq.problems import FINDING_IDS
+
+pytestmark = pytest.mark.pure
+
+ROOT = Path(__file__).parents[3]
+SOURCE = ROOT / "src/sturdis"
+FAMILIES = {name.partition(".")[0] for name in CATALOG}
+
+
+def modules():
+    for folder in ("health/doctor", "health/watch", "cli/doctor"):
+        for path in (SOURCE / folder).rglob("*.py"):
+            if path.name != "catalog.py":
+                yield ast.parse(path.read_text())
+
+
+def strings_in(node):
+    constants = (child for child in ast.walk(node) if isinstance(child, ast.Constant))
+    return {constant.value for constant in constants if isinstance(constant.value, str)}
+
+
+def ids_used_in(module):
+    """Return the strings that look like an id, name a diagnosis, or are compared with an id."""
+    used = set()
+    for text in strings_in(module):
+        if re.fullmatch(r"[a-z]+\.[a-z_]+", text) and text.partition(".")[0] in FAMILIES:
+            used.add(text)
+    for node in ast.walk(module):
+        if isinstance(node, ast.Compare) and getattr(node.left, "attr", "") == "id":
+            for operand in node.comparators:
+                if isinstance(operand, ast.Constant | ast.Tuple | ast.Set):
+                    is_log_kind = ast.unparse(node.left).endswith("kind.id")
+                    used |= strings_in(operand) - set(kinds.load() if is_log_kind else ())
+        if is_diagnosis(node):
+            used.add(node.args[0].value)
+    return used
+
+
+def is_diagnosis(node):
+    is_call = isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Diagnosis"
+    return is_call and node.args and isinstance(node.args[0], ast.Constant)
+
+
+@pytest.mark.slow
+def test_no_id_in_the_source_is_misspelled():
+    used = set().union(*map(ids_used_in, modules()))
+    unknown = used - known_ids() - CODES.keys() - {"test"}  # the message of `watch --test`
+    assert not {name for name in unknown if not name.startswith("logs.")}
+
+
+def test_a_misspelled_id_is_noticed():
+    source = 'Diagnosis("wokers.none"); finding.id == "job.failing"; TABLE = {"jobs.stalld": 1}'
+    assert ids_used_in(ast.parse(source)) == {"wokers.none", "job.failing", "jobs.stalld"}
+
+
+def test_every_check_that_can_fail_is_declared():
+    failing = {check.id for check in CHECKS if check.fail is not None}
+    assert failing | set(FINDING_IDS.values()) <= REPORTED_BY_DOCTOR.keys()
+
+
+@pytest.mark.slow
+def test_every_declared_finding_is_reported_somewhere():
+    in_source = set().union(*map(strings_in, modules()))
+    assert not CATALOG.keys() - in_source - {check.id for check in CHECKS}
+
+
+def test_the_manual_lists_each_finding_of_doctor_once():
+    tables = (ROOT / "docs/findings.md").read_text().partition("## What it finds")[2]
+    first_cells = " ".join(re.findall(r"(?m)^\| (`[^|]+)\|", tables))
+    assert sorted(re.findall(r"`([a-z][a-z_.]+)`", first_cells)) == sorted(REPORTED_BY_DOCTOR)
+
+
+def test_every_trait_is_used():
+    assert all(ids_with(trait) for trait in Trait)

@@ -1,0 +1,74 @@
+"""What a doctor says of what one look at a server shows, where a check of `verify` judges it."""
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor import run
+from sturdis.health.doctor.facts import NOT_SAMPLED
+from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.model.facts import NOT_TRIED, KeySample, NotVisible, ServerFacts
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from tests.support import healthy_facts as healthy
+
+pytestmark = pytest.mark.pure
+
+ILL = [
+    (healthy.on_machine(disk_free=60_000), "persistence.disk", Severity.SERIOUS, "df -h"),
+    (healthy.on_machine(disk_free=100_000), "persistence.disk", Severity.MINOR, "df -h"),
+    (
+        healthy.on_machine(available=1 << 20, memory_limit=8 << 30, overcommit="0"),
+        "memory.overcommit",
+        Severity.MINOR,
+        "vm.overcommit_memory",
+    ),
+    (
+        healthy.with_queue(completed=10_001),
+        "bullmq.retention",
+        Severity.MINOR,
+        "sturdis queues clean",
+    ),
+    (
+        healthy.with_queue(failed=10_001),
+        "bullmq.retention",
+        Severity.MINOR,
+        "--keep-failed 1h",
+    ),
+    (
+        healthy.with_queue(events_bytes=11 << 20),
+        "bullmq.events",
+        Severity.MINOR,
+        "sturdis cli xtrim bull:mails:events maxlen 1000",
+    ),
+    (
+        healthy.with_queue(events=20_001),
+        "bullmq.events",
+        Severity.MINOR,
+        "sturdis cli xtrim bull:mails:events maxlen 1000",
+    ),
+    (
+        replace(healthy.HEALTHY, sample=KeySample(100, 100, 9, 70_000_000, ("cache:1",))),
+        "keys.expiry",
+        Severity.MINOR,
+        "an expiry on cached keys (SET … EX)",
+    ),
+]
+
+
+def told(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
+    quiet = replace(facts, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
+    seen = RunningServer("x", quiet, NOT_SAMPLED, NotVisible("elsewhere"))
+    return [(one.id, one.severity, one.do) for one in run.judge_server(Spec(), seen).found]
+
+
+@pytest.mark.parametrize(("facts", "name", "severity", "do"), ILL)
+def test_failed_check_is_reported_with_advice(facts, name, severity, do):
+    ((found, how_bad, next_command),) = told(facts)
+    assert (found, how_bad, do in next_command) == (name, severity, True)
+
+
+def test_values_just_within_limits_are_not_reported():
+    bounds = healthy.with_queue(10_000, 10_000, events=20_000, events_bytes=10 << 20).queues
+    sample = KeySample(100, 100, 9, 64_000_000, ("cache:1",))
+    within = healthy.on_machine(disk_free=2 * 68_768)
+    assert told(replace(within, queues=bounds, sample=sample)) == []

@@ -1,0 +1,59 @@
+"""What `doctor` says of a server whose clock was set back, and how fsyncs come again."""
+
+import threading
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.drill import fault_options
+from sturdis.drill.local.shim import SwitchWord
+from sturdis.health.doctor import run
+from tests import matrix
+from tests.drill.rigs import faulty
+from tests.support.servers import wait_until
+
+pytestmark = pytest.mark.tier("compiler")
+
+NAMES = [
+    pytest.param(row.server, id=str(row), marks=pytest.mark.tier(row.tier))
+    for row in matrix.ROWS
+    if str(row) in {"redis-7.0", "valkey-9.1"}  # the two names of the thread
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", NAMES)
+def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
+    with faulty(tmp_path, fault_options.ClockStep(), server) as fault:
+        shim, address = fault.rig.shim, fault.rig.address
+        assert shim is not None
+        ended = threading.Event()
+
+        def write() -> None:
+            with Link(address) as link:
+                while not ended.wait(0.02):
+                    link.call("INCR", "n")
+
+        writing = threading.Thread(target=write)
+        writing.start()
+        try:
+            assert not unsynced(str(address))
+            shim.set_clock(3600.0)
+            so_far = shim.count(SwitchWord.COMPLETED)
+            wait_until(
+                lambda: shim.count(SwitchWord.COMPLETED) > so_far + 1, "one by the clock ahead"
+            )
+            shim.set_clock(0.0)
+            (told,) = unsynced(str(address))
+            with Link(address) as link:
+                for line in told.splitlines():
+                    words = line.partition("    ")[0].split()
+                    link.call(*words[words.index("cli") + 3 :])
+            assert not unsynced(str(address))
+        finally:
+            ended.set()
+            writing.join()
+
+
+def unsynced(url: str) -> list[str]:
+    return [one.do for one in run.doctor(url).found if one.id == "disk.unsynced"]

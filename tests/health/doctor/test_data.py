@@ -1,0 +1,88 @@
+"""`sturdis doctor --data`: the base's checksum, data in other forms, and folders that hold none."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnoses
+from tests.support import start_corpus
+from tests.support.rewrites import AOF, rewrite
+from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.servers import start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+FREE = ("--port", "0", "--metrics-port", "0")
+
+
+def doctor(folder: Path) -> Diagnoses:
+    return run.doctor(data=folder)
+
+
+def flip(path: Path, at: int) -> None:
+    """Flip one bit of a file."""
+    content = bytearray(path.read_bytes())
+    content[at] ^= 4
+    path.write_bytes(content)
+
+
+def rewritten(folder: Path, server: str) -> Path:
+    """Give a folder with 100 keys in its base."""
+    with start_server(folder, *AOF, server=server) as up:
+        for number in range(100):
+            up.call("SET", f"key{number}", "value")
+        rewrite(up)
+    (folder / "server.log").unlink()
+    return folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
+    data = rewritten(tmp_path / "data", server)
+    whole = doctor(data)
+    assert (whole.exit_status, whole.notes[0]) == (0, "the base is whole by its checksum")
+    (base,) = (data / "appendonlydir").glob("*.base.rdb")
+    flip(base, base.stat().st_size // 2)
+    (found,) = doctor(data).found
+    assert found.id == "aof.damaged"
+    assert str(base) in found.seen
+    answer = sturdis("up", "--data", str(data), "--server", server, *FREE)
+    assert (answer.returncode, error_code(answer)) == (11, "data.corrupt")
+    assert f"sturdis repair {data};" in answer.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("appendonly.aof", start_corpus.READ_BY_ALL + start_corpus.SELECT + start_corpus.SET),
+        ("appendonly.aof", start_corpus.SELECT + start_corpus.SET),
+        ("dump.rdb", start_corpus.READ_BY_ALL),
+    ],
+)
+def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
+    (tmp_path / name).write_bytes(content)
+    found = doctor(tmp_path)
+    assert (found.exit_status, found.found) == (0, ())
+    assert found.notes[-1].startswith(f"{name} is a")
+    (tmp_path / name).write_bytes(content.replace(b"\x01k", b"\x07k").replace(b"*3", b"*x"))
+    (damaged,) = doctor(tmp_path).found
+    assert damaged.do.startswith("mkdir "), "repair takes it in the other form"
+
+
+def test_empty_folder_is_not_called_healthy(tmp_path):
+    data = rewritten(tmp_path / "data", str(binaries.find_embedded()))
+    shutil.copytree(data / "appendonlydir", tmp_path / "other/aof")
+    (tmp_path / "empty/lost+found").mkdir(parents=True)
+    for folder, words in (
+        (data / "appendonlydir", f"sturdis doctor --data {data}"),
+        (tmp_path / "other", "aof/appendonly.aof.manifest"),
+        (tmp_path / "empty", "found nothing"),
+        (Path("/etc"), "holds no data of Redis or Valkey"),
+    ):
+        found = doctor(folder)
+        assert (found.exit_status, found.found) == (3, ())
+        assert words in found.unseen[0].reason

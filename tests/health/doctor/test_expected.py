@@ -1,0 +1,114 @@
+"""What a team expects of its queues, as `doctor` and `watch` obey it on a real server."""
+
+import json
+
+import pytest
+
+from sturdis.access.local import clock
+from sturdis.errors import UsageError
+from sturdis.health.doctor import run
+from sturdis.health.watch.run import Settings, Watcher
+from sturdis.model.bullmq import expectations
+from sturdis.model.bullmq.expectations import Expectation
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.target import TargetRequest
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.faults import url_of
+from tests.support.running import sturdis
+from tests.support.servers import start_server
+from tests.support.watching import waiting
+
+
+@pytest.mark.pure
+def test_later_statements_win_and_names_may_have_colons():
+    stated = [
+        "*:maxWait=1h",
+        "shop:mails:maxWait=5m",
+        "mails:runsEvery.mail:send=1d",
+        "x:workers=none",
+    ]
+    expected = expectations.parse(stated)
+    assert expected.of(Queue("shop", "mails")) == Expectation(300, runs_every={"mail:send": 86_400})
+    assert expected.of(Queue("bull", "other")) == Expectation(3600)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    "text",
+    [
+        "mails",
+        "maxWait=1h",
+        "mails:maxWait=10",
+        "mails:runsEvery=0s",
+        "mails:workers=no",
+        "redis://:s3cret=@a",
+    ],
+)
+def test_rejects_a_malformed_statement(text):
+    with pytest.raises(UsageError) as refusal:
+        expectations.parse([text])
+    assert "s3cret" not in refusal.value.why
+
+
+def finished(queue, age, *jobs):
+    """Return the commands for a queue whose jobs, as pairs of name and end, are so old."""
+    commands, at = waiting(queue, 0)[:1], clock.now_ms() - 1000 * age
+    for job, (name, end) in enumerate(jobs, 1):
+        key, entry = f"bull:{queue}:events", f"{at}-*"
+        commands.append(("XADD", key, entry, "event", "added", "jobId", job, "name", name))
+        commands.append(("XADD", key, entry, "event", end, "jobId", job))
+    return commands
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as server:
+        server.call_all([*waiting("dead", 3), *waiting("asleep", 3, 60), *waiting("overslept", 3)])
+        server.call_all(waiting("unstated", 3))
+        server.call_all(finished("payments", 60, ("a", "failed"), *[("a", "completed")] * 2))
+        server.call_all(finished("cron", 7200, ("report", "completed")))
+        server.call_all(finished("cron", 60, ("poll", "completed")))
+        yield url_of(server)
+
+
+STATED = (
+    "dead:workers=none", "asleep:workers=on-demand", "overslept:workers=on-demand",
+    "payments:failures=none", "payments:runsEvery=1h", "cron:runsEvery.report=1h",
+)  # fmt: skip
+
+AMISS = {
+    "overslept": "workers.none",
+    "unstated": "workers.none",
+    "payments": "jobs.failed",
+    "cron": "jobs.absent",
+}
+
+
+@pytest.mark.tier("embedded")
+def test_doctor_reports_only_what_is_not_expected(url):
+    findings = {one.queue: one for one in run.doctor(url, expect=STATED).found if one.queue}
+    assert {queue: finding.id for queue, finding in findings.items()} == AMISS
+    assert "--expect unstated:workers=none" in findings["unstated"].do
+    assert "--expect" not in findings["overslept"].do
+
+
+@pytest.mark.tier("embedded")
+def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
+    warnings, stated = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
+    settings = Settings(state=tmp_path, ignore=tuple(OF_THE_MACHINE), expect=stated)
+    with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
+        told = [notice.finding for _round in range(2) for notice in watcher.round().told]
+    assert {finding.queue: finding.id for finding in told if finding.queue} == AMISS
+    assert [warning.rpartition("; ")[2] for warning in warnings] == [
+        'did you mean "maxWait"?',
+        'did you mean "dead"?',
+    ]
+
+
+@pytest.mark.tier("embedded")
+def test_combines_local_spec_with_flags(url, tmp_path):
+    (tmp_path / "sturdis.yaml").write_text('expect: ["dead:workers=none", "unstatd:workers=none"]')
+    result = sturdis("doctor", url, "--json", "--expect", "*sleep*:workers=none", cwd=tmp_path)
+    queues = {finding["queue"] for finding in json.loads(result.stdout)["findings"]}
+    assert queues - {None} == {"unstated", "overslept"}
+    assert 'no such queue; did you mean "unstated"?' in result.stderr

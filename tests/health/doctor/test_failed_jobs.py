@@ -1,0 +1,164 @@
+"""Failed jobs and twins of real BullMQ and Bull, in `doctor` and `queues show`."""
+
+import json
+import subprocess
+import uuid
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor import twins
+from sturdis.health.doctor.twins import Add
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.examining import SETTINGS, examined, ids, told, type_commands
+from tests.support.faults import url_of
+from tests.support.running import sturdis
+from tests.support.servers import start_server
+
+pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
+
+both_libraries = pytest.mark.parametrize("library", ["bullmq-5", "bull"])
+
+REMOVED = {"removeOnComplete": True, "removeOnFail": True}
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data", *SETTINGS) as started:
+        yield started
+
+
+@pytest.fixture
+def app(server, library):
+    command = [tiers.program("node"), SUPPORT / "failures.mjs", library, str(server.port)]
+    with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
+        yield process
+        process.kill()
+
+
+def run(app, jobs):
+    print(json.dumps(jobs), file=app.stdin, flush=True)
+    assert app.stdout.readline() == "ended\n"
+
+
+def job(error=None, name="send", **options):
+    data = {"id": str(uuid.uuid4())} | ({} if error is None else {"error": error})
+    return {"name": name, "data": data, "opts": options}
+
+
+def note_with(diagnoses, words):
+    (note,) = (note for note in diagnoses.notes if words in note)
+    return note
+
+
+def failed_ids(server):
+    return set(server.call("ZRANGE", "bull:mails:failed", 0, -1))
+
+
+@pytest.mark.slow
+@both_libraries
+def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
+    prisma = "\nInvalid `prisma.user.create()` invocation:\n\n\n"
+    errors = [
+        *(f"User {uuid.uuid4()} not found" for _ in range(7)),
+        *(f"User {number} not found in $(the) 'cache'" for number in range(6)),
+        *["Request failed with status code 401"] * 5,
+        *["Request failed with status code 429"] * 4,
+        *[f"{prisma}Unique constraint failed"] * 3,
+        *[f"{prisma}Timed out"] * 2,
+        "",
+    ]
+    run(app, [job(error) for error in errors])
+    app.kill()
+    show = ("queues", "show", "mails", "--target", url_of(server))
+    assert "not shown: 3 jobs with 2 other errors" in sturdis(*show, cwd=tmp_path).stdout
+    groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
+    assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
+    advice = told(examined(server), "jobs.failing").do
+    assert "not shown: 21 jobs with 6 other errors" in advice
+    assert groups[0]["retry"] in advice.splitlines()
+    first = 1
+    for group in groups:
+        before = failed_ids(server)
+        type_commands(group["retry"], tmp_path)
+        expected = {b"%d" % number for number in range(first, first + group["jobs"])}
+        assert before - failed_ids(server) == expected
+        first += group["jobs"]
+
+
+@pytest.mark.slow
+@both_libraries
+def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
+    run(app, [job("database is down", name) for name in ("row", "row", "file") * 10])
+    run(app, [job() for _ in range(300)])
+    diagnoses = examined(server)
+    assert ids(diagnoses) <= {"bullmq.release"}
+    assert not any("twice" in note or "unknown" in note for note in diagnoses.notes)
+    note = note_with(diagnoses, "database is down")
+    assert "30 jobs (row, file)" in note
+    app.kill()
+    type_commands(note, tmp_path)
+    assert failed_ids(server) == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["bullmq-5"])
+def test_removed_failures_are_read_from_old_events(app, server):
+    run(app, [job(f"no row {number}", **REMOVED) for number in range(20)])
+    run(app, [job(**REMOVED) for _ in range(400)])
+    note = note_with(examined(server), "no row")
+    assert "20 jobs (send)" in note
+    assert "not kept" in note
+    assert "queues retry" not in note
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["bull"])
+def test_removed_bull_failures_are_observed_or_unknown(app, server):
+    run(app, [job("no record", **REMOVED) for _ in range(20)])
+    result = examined(server)
+    assert "0 completed and 0 failed" in note_with(result, "ended is unknown")
+    assert replace(result, found=(), unseen=()).counts.endswith("not everything was visible")
+    run(app, [job("no record", **REMOVED) | {"every": 50}])
+    finding = told(examined(server), "jobs.failing")
+    assert "no record" in finding.seen
+    assert "queues retry" not in finding.do
+
+
+@pytest.mark.slow
+@both_libraries
+def test_a_batch_that_is_added_twice_gets_a_note(app, server):
+    jobs = [job() for _ in range(30)]
+    run(app, jobs + jobs)
+    assert "30 of 60 recent jobs" in note_with(examined(server), "added twice")
+
+
+@pytest.mark.parametrize(
+    ("times", "has_data", "sets"),
+    [
+        ([0, 0.01], True, 1),
+        ([0, 60], True, 0),
+        ([0, 0.01], False, 0),
+        ([0, 0.2, 60, 60.1, 120, 120.3], False, 3),
+        ([0, 9.99, 20, 29.98, 40], True, 0),
+        ([number / 10 for number in range(50)], True, 0),
+        ([0] * 50, True, 0),
+    ],
+)
+def test_timers_and_uniform_batches_are_not_duplicates(times, has_data, sets):
+    adds = [Add(seconds, str(at), "send", b"", has_data) for at, seconds in enumerate(times)]
+    assert len(twins.among(adds).sets) == sets
+
+
+def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
+    fields = {b"name": b"send", b"data": b'{"to":1}', b"timestamp": b"1000"}
+    jobs = {
+        b"1": fields,
+        b"2": fields | {b"opts": b'{"delay":60000}'},
+        b"3": fields | {b"parentKey": b"bull:reports:1"},
+        b"4": fields | {b"opts": b'{"repeat":{"every":5}}'},
+        b"repeat:a:1000": fields,
+    }
+    adds = filter(None, (twins.add_of(*entry) for entry in jobs.items()))
+    assert twins.among(adds) == twins.Twins(compared=3, sets=[])

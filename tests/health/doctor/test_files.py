@@ -1,0 +1,190 @@
+"""What a doctor says of a server's files, and when it heals one that refuses writes."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from sturdis.errors import TargetError
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import NOT_SAMPLED
+from sturdis.health.doctor.judge import data, server
+from sturdis.health.doctor.judge.data import DataFiles, LoadRefusal
+from sturdis.health.doctor.judge.server import LoggedWriteFailures, RunningServer
+from sturdis.health.doctor.mend import heal
+from sturdis.health.doctor.mend.heal import RefusedWrites, WriteState
+from sturdis.model.aof.scan import Scan, Tail
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import NOT_TRIED, NotVisible
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from tests.support import healthy_facts as healthy
+from tests.support import sights
+
+pytestmark = pytest.mark.pure
+
+FACTS = replace(healthy.HEALTHY, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
+ELSEWHERE = NotVisible("elsewhere")
+
+CORRUPT = LoadRefusal("data.corrupt", "x is whole up to byte 5", "no interrupted write")
+
+
+def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
+    files = DataFiles("/my data", is_live=True, problems=[CORRUPT])
+    seen = RunningServer("x", FACTS, NOT_SAMPLED, files)
+    (live,) = run.judge_server(Spec(), seen).found
+    assert (live.id, live.severity) == ("aof.damaged", Severity.SERIOUS)
+    assert live.do.startswith("sturdis cli bgrewriteaof    at once")
+    told = run.judge_files("/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT]))
+    assert told.found[0].severity is Severity.CRITICAL
+    assert told.found[0].do.startswith("sturdis repair '/my data' --dry-run")
+    assert told.exit_status == 1
+
+
+def test_harmless_oddities_are_minor_and_unread_files_are_noted():
+    files = DataFiles(
+        "/d", is_live=False, torn="9 bytes", unread=7, stale=["/d/temp-x"], stale_bytes=1
+    )
+    told = run.judge_files("/d", files)
+    assert [(one.id, one.severity) for one in told.found] == [
+        ("aof.torn", Severity.MINOR), ("aof.stale", Severity.MINOR),
+    ]  # fmt: skip
+    assert told.unseen[0].reason.startswith("there was no time to read 7 bytes of /d")
+    assert run.judge_files("/d", ELSEWHERE).exit_status == 3
+    assert run.judge_files("/d", DataFiles("/d", is_live=False)).exit_status == 0
+
+
+@given(st.sampled_from(Tail), st.booleans(), st.booleans())
+def test_running_server_may_have_a_partial_last_write(tail, live, last):
+    judged = data.is_damage(Scan(9, 5, tail, 9), is_live=live, is_last=last)
+    torn = tail in {Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION}
+    assert judged == (tail is not Tail.NONE and not (live and last and torn))
+
+
+def test_heal_applies_only_to_aof_write_errors():
+    assert heal.heal_plan(RefusedWrites("x", WriteState.TAKES, "0"), PLAIN) is None
+    plan = heal.heal_plan(RefusedWrites("x", WriteState.MISCONF, "MISCONF Errors"), PLAIN)
+    assert "MISCONF Errors" in str(plan)
+    for other in (
+        RefusedWrites("x", WriteState.OTHER, "OOM"),
+        RefusedWrites("x", WriteState.MISCONF, "MISCONF", is_on=False),
+    ):
+        with pytest.raises(TargetError) as refused:
+            heal.heal_plan(other, PLAIN)
+        assert refused.value.code == "target.not_healed"
+
+
+@pytest.mark.parametrize(
+    ("words", "is_ours"),
+    [
+        ("MISCONF Errors writing to the AOF file: Input/output error", True),
+        ("MISCONF Redis is configured to save RDB snapshots, but it's unable to persist", False),
+        ("OOM command not allowed", False),
+    ],
+)
+def test_misconf_distinguishes_aof_from_snapshot(words, is_ours):
+    assert bool(heal.OF_THE_FILE.match(words)) is is_ours
+
+
+@given(st.floats(0, 1e6))
+def test_writes_are_held_back_for_a_bounded_time(rewrite):
+    assert 10 <= heal.longest_hold(rewrite) <= heal.LONGEST_SECONDS
+
+
+def test_the_releases_that_need_more_than_a_rewrite_are_known():
+    told = [
+        ("redis", (7, 0, 15)),
+        ("redis", (8, 0, 2)),
+        ("valkey", (8, 1, 8)),
+        ("valkey", (9, 1, 2)),
+    ]
+    assert [heal.is_stubborn(*one) for one in told] == [True, False, False, False]
+
+
+SHORT = "9:M 01 Jan 2026 00:00:00.000 # Short write while writing to the AOF file: (nwritten=4, exp"
+NO_ROOM = "9:M * Error writing to the AOF file: No space left on device"
+SOLVED = "9:M # AOF write error looks solved. The server can write again."
+STARTED = "9:M * Background append only file rewriting started by pid 77"
+WRITTEN = "9:M * Background AOF rewrite finished successfully"
+FAILED = "9:M # Background AOF rewrite terminated with error"
+SERVES = "9:M * Ready to accept connections"
+
+
+@pytest.mark.parametrize(
+    ("lines", "told"),
+    [
+        ((SERVES, STARTED, WRITTEN), LoggedWriteFailures()),
+        ((SHORT,), LoggedWriteFailures(line=SHORT)),
+        ((NO_ROOM, SOLVED), LoggedWriteFailures(line=SOLVED)),
+        ((SHORT, SOLVED, STARTED), LoggedWriteFailures(line=SOLVED)),
+        ((SHORT, SOLVED, STARTED, FAILED), LoggedWriteFailures(line=SOLVED)),
+        ((STARTED, SHORT, SOLVED, WRITTEN), LoggedWriteFailures(line=SOLVED)),
+        ((SHORT, SOLVED, STARTED, WRITTEN), LoggedWriteFailures(is_repaired=True)),
+        ((SHORT, SOLVED, SERVES), LoggedWriteFailures(is_repaired=True)),
+        ((SHORT, SOLVED, STARTED, WRITTEN, SHORT), LoggedWriteFailures(line=SHORT)),
+    ],
+)
+def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, told):
+    assert server.read_log("\n".join(lines)) == told
+
+
+REFUSED = {"errorstat_MISCONF": "count=3", "aof_rewrites": "1"}
+READ = DataFiles("/d", is_live=True)
+
+
+def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[Diagnosis]:
+    facts = replace(FACTS, info=healthy.INFO | info)
+    seen = RunningServer("x", facts, NOT_SAMPLED, files, log)
+    found = run.judge_server(Spec(), seen).found
+    return [one for one in found if one.id == "aof.cut_short"]
+
+
+@pytest.mark.parametrize(
+    ("info", "files", "log"),
+    [
+        ({}, ELSEWHERE, ""),
+        (REFUSED, READ, ""),
+        (REFUSED, READ, SHORT),
+        (REFUSED, ELSEWHERE, f"{SHORT}\n{STARTED}\n{WRITTEN}"),
+        (REFUSED | {"aof_rewrites": "0"}, ELSEWHERE, ""),
+        (REFUSED | {"aof_last_write_status": "err"}, ELSEWHERE, SHORT),
+        (REFUSED | {"aof_enabled": "0"}, ELSEWHERE, ""),
+    ],
+)
+def test_no_short_write_finding_for_read_rewritten_or_intact_files(info, files, log):
+    assert cut(info, files, log) == []
+
+
+@pytest.mark.parametrize("files", [ELSEWHERE, replace(READ, unread=9)])
+def test_advises_rewrite_before_restart_after_a_full_disk(files):
+    (by_log,) = cut({}, files, f"{SHORT}\n{SOLVED}")
+    assert (by_log.severity, SOLVED in by_log.seen) == (Severity.SERIOUS, True)
+    assert by_log.do == (
+        "sturdis cli bgrewriteaof    at once, before any restart; or sturdis doctor --heal"
+    )
+    (by_count,) = cut(REFUSED, files, "")
+    assert "do not restart" in by_count.what
+    assert "count=3" in by_count.seen
+    assert "config resetstat" in by_count.do
+
+
+def test_pod_log_also_counts_as_evidence():
+    pod = replace(sights.HEALTHY, log=f"{SHORT}\n{SOLVED}")
+    assert "aof.cut_short" in {one.id for one in run.judge(Spec(), pod).found}
+
+
+def test_rewrites_possibly_zeroed_aof_although_writes_succeed():
+    seen = RefusedWrites("x", WriteState.TAKES, "0", is_cut_short=True)
+    plan = heal.heal_plan(seen, PLAIN)
+    assert "BGREWRITEAOF" in str(plan)
+    assert "CLIENT PAUSE" not in str(plan)
+    assert "writes are accepted" in heal.still_failing(seen, "no room", PLAIN).why
+
+
+def test_advises_rewrite_before_restart_after_a_failed_write():
+    facts = replace(FACTS, info=healthy.INFO | {"aof_last_write_status": "err"})
+    (told,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
+    assert told.id == "persistence.write"
+    assert told.do.startswith("do not restart")
+    assert told.do.endswith("even if writes work again, sturdis doctor --heal")

@@ -1,0 +1,57 @@
+import re
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from sturdis.cli.shared import findings
+from sturdis.cli.shared.findings import Entry, wrapped
+from sturdis.model.commands import Commands
+from sturdis.model.facts import OldSnapshot
+
+pytestmark = pytest.mark.pure
+
+COMMANDS = Commands(
+    address="redis://redis.example:6379", password_file="/run/secrets/redis password"
+)
+
+
+@given(st.text("ab c,;.'`\"", max_size=200), st.integers(10, 100))
+@example("` ;;;;;;;;`", 10)
+def test_wrapping_changes_nothing_but_line_ends(text, width):
+    lines = wrapped(text, width)
+    assert "".join(lines).replace(" ", "") == text.replace(" ", "")
+    unbroken = re.compile(r" *(`[^`]+`\S*|\S*) *")
+    assert all(len(line) <= width or unbroken.fullmatch(line) for line in lines)
+
+
+@pytest.mark.parametrize("end", ["", "    keeps it", ", or bring the replicas back", "; then wait"])
+@pytest.mark.parametrize("before", ["", "free disk space first, then "])
+@pytest.mark.parametrize("value", ["3600 1 300 100", "it's; one, value    `of` many", "\x1b[2J x"])
+def test_command_is_never_wrapped(value, before, end):
+    command = COMMANDS.redis("config", "set", "save", value)
+    assert any(command in line for line in wrapped(before + command + end, 40))
+
+
+def test_commands_that_need_each_other_stay_on_one_line():
+    copied = OldSnapshot("/var/lib/redis/dump.rdb", "/var/lib/redis/dump.rdb.copy").keep
+    moved = (
+        "mv /data/appendonlydir /data.copy && mkdir /data/appendonlydir && echo 'file x' > /data/y"
+    )
+    for command in (copied, moved, f"{copied} && {COMMANDS.redis('bgsave')}"):
+        assert command in wrapped(f"{command}    just before the next restart", 40)[0]
+
+
+def test_a_report_ends_with_its_worst_problem_in_80_columns():
+    long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
+    passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0 ms")
+    worst = Entry(
+        "fail", "persistence.appendonly", "it is off", "appendonly no", long, "turn it on"
+    )
+    text = findings.report(
+        "redis://h:1", "1 check passed, 1 failed", [passed, "note: " + long], [worst]
+    )
+    assert max(map(len, text.splitlines())) <= 80
+    assert text.startswith("redis://h:1\n\n1 check passed, 1 failed\n\npass[ping]: PING is")
+    assert text.endswith("\n  do:   turn it on")
+    assert "\n\nfail[persistence.appendonly]: it is off\n  seen: appendonly no\n  why:  W" in text

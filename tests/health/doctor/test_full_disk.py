@@ -1,0 +1,71 @@
+"""What `doctor` says of a disk that was full, and how the file is whole again before a restart."""
+
+import contextlib
+import os
+
+import pytest
+
+from sturdis.access.local import data_folder
+from sturdis.access.redis.client import Link
+from sturdis.drill import fault_options
+from sturdis.errors import TargetError
+from sturdis.health.doctor import run
+from sturdis.health.doctor.judge import server as doctor_server
+from sturdis.health.doctor.judge.server import LoggedWriteFailures
+from tests.drill.rigs import faulty, figure
+from tests.support.running import SERVERS
+from tests.support.servers import wait_until
+
+pytestmark = [
+    pytest.mark.tier("mounts"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a disk"),
+]
+
+LARGE = "redis.call('set', 'large', ARGV[1]); return redis.call('incr', 'n')"
+
+PAGE = 4096
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
+    with (
+        faulty(tmp_path, fault_options.DiskFull(), server) as fault,
+        Link(fault.rig.address) as link,
+    ):
+        rig, url = fault.rig, str(fault.rig.address)
+        link.call("SET", "a", "b")  # the rest of its page has room
+        filler = rig.data / "filler"
+        with contextlib.suppress(OSError), filler.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(PAGE))
+        assert link.call("EVAL", LARGE, 0, "x" * 20_000) == 1
+        wait_until(fault.refuses_writes, "writes to be refused")
+
+        with pytest.raises(TargetError, match="still fails") as full:
+            run.heal(url, agree=lambda _plan: pytest.fail("it is not asked"))
+        assert full.value.why.startswith("nothing was changed")
+        assert rig.info()["aof_rewrites"] == "1"
+
+        filler.unlink()
+        wait_until(lambda: not fault.refuses_writes(), "writes to come back")
+        assert link.call("EVAL", LARGE, 0, "y") == 2
+        assert doctor_server.is_likely(rig.info())
+        assert doctor_server.read_log(data_folder.end(rig.data)).line
+        damaged = run.doctor(url).found[0]
+        assert damaged.id == "aof.damaged"
+        assert f"{rig.increment()} is whole up to byte" in damaged.seen
+        assert "bgrewriteaof    at once, before any restart" in damaged.do
+
+        healed = run.heal(url, agree=lambda _plan: None)
+        assert healed.steps == ("rewrote the append-only file",)
+        assert doctor_server.read_log(data_folder.end(rig.data)) == LoggedWriteFailures(
+            is_repaired=True
+        )
+        aof = {one.id for one in run.doctor(url).found if one.id.startswith("aof.")}
+        assert not aof & {"aof.damaged", "persistence.write", "aof.cut_short"}
+        rig.kill(1)
+        fault.down = True
+        fault.undo(1, 60)
+        assert figure(fault, "repaired") == 0
+        assert rig.call("MGET", "large", "n") == (b"y", b"2")

@@ -1,0 +1,147 @@
+"""Incidents on real releases of BullMQ and Bull: the diagnosis, its advice, and the ledger."""
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import pytest
+
+from sturdis.access.local import clock
+from sturdis.access.metrics import queues
+from sturdis.access.redis.client import Link
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.render import pod_scripts, redis_conf
+from sturdis.model.replies import texts
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.examining import SETTINGS, examined, type_commands
+from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST
+from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+
+pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
+
+SCRIPT = SUPPORT / "incidents.mjs"
+
+
+@dataclass
+class Scene:
+    process: subprocess.Popen[str]
+    found: Diagnoses
+    metrics: dict[str, list[str]]
+    """The queues with stuck parents and dead schedulers, by exporter and kind."""
+
+    def tell(self, line: str) -> dict[str, dict[str, list[int]]]:
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        self.process.stdin.write(f"{line}\n")
+        self.process.stdin.flush()
+        return json.loads(self.process.stdout.readline())
+
+
+def about(found: Diagnoses, queue: str) -> list[Diagnosis]:
+    subject = rf"(?m)^(\d+ [a-z ]+ (shop:)?)?bull:{queue}[: ]"
+    told = (one for one in found.found if re.search(subject, one.seen))
+    return [one for one in told if one.id != "bullmq.formats"]
+
+
+def is_diagnosed(found: Diagnoses, queue: str) -> bool:
+    name, words = INCIDENTS[queue]
+    told = about(found, queue)
+    return [one.id for one in told] == [name] and words in told[0].what + told[0].seen + told[0].why
+
+
+def stopped_work(server: Server) -> dict[str, list[str]]:
+    """Ask our exporter, and run the script of redis_exporter as its user."""
+    address = Address(LOOPBACK, server.port)
+    server.call("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
+    with Link(replace(address, username="exporter", password="secret")) as link:
+        keys = texts(link.call("EVAL", pod_scripts.every_queue_script(), 0))[::2]
+        found = {kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")}
+    with Link(address) as link:
+        names, now_ms = [Queue("bull", name) for name in (*INCIDENTS, "healthy")], clock.now_ms()
+        ours = list(queues.examine(link, list(queues.look(link, names, now_ms)), now_ms))
+    return found | {
+        "parents": [one.queue.name for one in ours if one.stuck_parents],
+        "schedulers": [one.queue.name for one in ours if one.dead_schedulers],
+    }
+
+
+@pytest.fixture(scope="module")
+def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+    with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as server:
+        command = [tiers.program("node"), str(SCRIPT), str(server.port)]
+        with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
+            try:
+                assert process.stdout is not None
+                assert process.stdout.readline() == "ready\n"
+                for _attempt in range(4):  # on a busy machine the producers may pause
+                    found = examined(server)
+                    if all(is_diagnosed(found, queue) for queue in INCIDENTS):
+                        break
+                yield Scene(process, found, stopped_work(server))
+            finally:
+                process.kill()
+
+
+def await_each_job_once(scene: Scene, queue: str) -> None:
+    def has_all() -> bool:
+        entry = scene.tell("ledger")[queue]
+        return len(set(entry["done"])) == entry["added"]
+
+    wait_until(has_all, f"the jobs of {queue}")
+    done = scene.tell("ledger")[queue]["done"]
+    assert sorted(done) == list(range(len(done)))
+
+
+@pytest.mark.slow
+def test_healthy_busy_queue_has_no_findings(scene):
+    assert about(scene.found, "healthy") == []
+    scene.tell("healthy")
+    await_each_job_once(scene, "healthy")
+
+
+@pytest.mark.slow
+def test_a_deduplication_key_that_the_release_replaces_is_no_problem(scene):
+    assert about(scene.found, "heals-itself") == []
+    scene.tell("heals-itself")
+    await_each_job_once(scene, "heals-itself")
+
+
+@pytest.mark.slow
+def test_only_the_misspelled_option_is_pointed_out(scene):
+    assert [note for note in scene.found.notes if "has the option" in note] == [
+        "bull:only-producer: job 1 has the option backOff, which has no effect, unlike backoff"
+    ]
+
+
+@pytest.mark.slow
+def test_failures_that_are_not_retried_are_notes(scene):
+    told = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
+    assert "job 3 has failed without a retry" in told
+    assert "1 of the last 2 completed jobs returned what looks like an error (2)" in told
+    assert about(scene.found, "swallowing") == []
+
+
+@pytest.mark.slow
+def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
+    assert scene.metrics == {
+        "stuck": ["stuck bull:flow"], "parents": ["flow"],
+        "dead": ["dead bull:scheduler"], "schedulers": ["scheduler"],
+    }  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("queue", INCIDENTS)
+def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
+    assert is_diagnosed(scene.found, queue), (about(scene.found, queue), scene.found.notes)
+    (told,) = about(scene.found, queue)
+    if queue not in TYPED_FIRST:
+        scene.tell(queue)
+    type_commands(told.do.splitlines()[0] if told.id in CHOICES else told.do, tmp_path)
+    if queue in TYPED_FIRST:
+        scene.tell(queue)
+    await_each_job_once(scene, queue)

@@ -1,0 +1,130 @@
+"""`doctor --copies` removes a kept copy only if the master has all of it."""
+
+import json
+import shlex
+import shutil
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.access.scratch import serving
+from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.health.doctor.mend import copies
+from sturdis.health.doctor.pod_members import PodMember, with_members
+from sturdis.model.aof.election import Holding
+from sturdis.model.commands import Commands
+from tests.support.running import sturdis
+from tests.support.sentinels import deployment
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+def job(number):
+    fields = ("name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
+    return [
+        ("HSET", f"bull:mails:{number}", *fields),
+        ("LPUSH", "bull:mails:wait", number),
+        ("SET", "bull:mails:id", number),
+    ]
+
+
+SHARED = [
+    ("HSET", "bull:mails:meta", "version", "bullmq:5.0.0"), *job(1), ("SET", "text", "a"),
+    ("SADD", "set", "a"), ("ZADD", "zset", 1.5, "a"), ("RPUSH", "list", "a"),
+]  # fmt: skip
+MOVED_ON = [
+    job(4)[0],  # in no state, so that no worker takes it
+    *job(3), ("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:completed", 5, 1),
+    ("HSET", "bull:mails:1", "finishedOn", 5), ("SADD", "set", "b"), ("RPUSH", "list", "b"),
+]  # fmt: skip
+
+
+def server(folder):
+    folder.mkdir(parents=True)
+    return serving(binaries.find_embedded(), folder, ("--appendonly", "yes", "--save", ""))
+
+
+def write_copy(folder, more=()):
+    with server(folder) as (link, _address):
+        link.call_all([*SHARED, *more])
+    (folder / "log").unlink()
+    return folder
+
+
+def compared(copy, folder):
+    (folder / "work").mkdir()
+    with server(folder / "master") as (master, _address):
+        master.call_all([*SHARED, *MOVED_ON])
+        return copies.compare(copy, master, folder / "work")
+
+
+def test_copy_is_redundant_when_the_master_is_ahead(tmp_path):
+    copy = write_copy(tmp_path / "copy")
+    assert compared(copy, tmp_path) == copies.Compared(copy, [], [])
+
+
+def test_finds_jobs_and_values_only_in_the_copy(tmp_path):
+    more = [
+        *job(2), *job(4), ("HSET", "bull:mails:1", "progress", 5),
+        ("RPUSH", "bull:mails:1:logs", "a"),
+        ("SET", "text", "b"), ("SADD", "set", "c"), ("ZADD", "zset", 2, "a"),
+        ("RPUSH", "list", "c"), ("XADD", "stream", "*", "a", "b"), ("SET", "session", 1, "EX", 999),
+        ("SELECT", 1), ("SADD", "set", "a"),
+    ]  # fmt: skip
+    found = compared(write_copy(tmp_path / "copy", more), tmp_path)
+    assert {one.id: one.state for one in found.jobs} == {"2": "waiting", "4": "waiting"}
+    assert b" ".join(sorted(found.keys)) == (
+        b"bull:mails:1 bull:mails:1:logs bull:mails:2 list session set set stream text zset"
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "why"),
+    [("dump.rdb", "dump.rdb was not compared"), ("appendonlydir/*.incr.aof", "can load it")],
+)
+def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
+    copy = write_copy(tmp_path / "copy")
+    with next(copy.glob(name), copy / name).open("ab") as file:
+        file.write(b"*3\r\n$3\r\nSET\r\n")
+    found = compared(copy, tmp_path)
+    assert why in found.unknown
+    assert not found.is_redundant
+
+
+def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
+    pod = PodMember(Holding("unseen"), "master", ["/data/kept/7"], "redis")
+    commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")
+    assert (
+        with_members(Diagnoses("", (), ()), {"redis-1": pod}, commands)
+        .notes[1]
+        .startswith(
+            "kubectl --context prod -n jobs cp -c redis redis-1:/data/kept/7 redis-1-copy-7 && "
+            "sturdis doctor --context prod --copies redis-1-copy-7 "
+        )
+    )
+
+
+@pytest.mark.slow
+def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
+    data = tmp_path / "data"
+    fetched = write_copy(tmp_path / "fetched")
+
+    def doctor(folder, *words):
+        done = sturdis("doctor", "--copies", str(folder), *words)
+        return done.returncode, done.stdout
+
+    with deployment(data, "--server", "embedded") as deployed:
+        for command in SHARED:
+            deployed.call(*command)
+        same = shutil.copytree(fetched, data / "server-2/kept/1")
+        more = write_copy(data / "server-3/kept/1", job(2))
+        notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
+        (advice,) = (shlex.split(one.partition("    ")[0]) for one in notes if "--copies" in one)
+        done = sturdis(*advice[1:], "--dry-run", "--yes")
+        status, printed = done.returncode, done.stdout
+        assert (status, same.exists()) == (1, True)
+        assert " stays\n  jobs that only it has: bull:mails 2 (waiting)" in printed
+        assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)
+        status, printed = doctor(data, "--yes", "--json")
+    assert [one["removed"] for one in json.loads(printed)["copies"]] == [True, False]
+    assert (status, [*same.parent.iterdir()], more.exists()) == (1, [], True)

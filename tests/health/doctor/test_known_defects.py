@@ -1,0 +1,99 @@
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.model import servers
+from sturdis.model.bullmq import releases
+from sturdis.model.spec import IMAGES
+
+pytestmark = pytest.mark.pure
+
+VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
+
+
+@pytest.mark.parametrize(
+    ("product", "version", "references"),
+    [
+        ("redis", (7, 0, 15), {"valkey#4342"}),
+        ("redis", (8, 0, 2), {"valkey#4342"}),
+        ("valkey", (8, 1, 8), {"valkey#4342", "redis#13793"}),
+        ("valkey", (9, 1, 1), {"valkey#4342", "redis#13793", "valkey#4739"}),
+        ("valkey", (9, 1, 2), {"redis#13793", "valkey#4739"}),
+        ("redis", (6, 2, 6), {"valkey#4342"}),
+        ("redis", (8, 8, 0), {"valkey#4342"}),
+    ],
+)
+def test_defect_table_matches_measured_releases(product, version, references):
+    assert {one.reference for one in servers.of(product, version)} == references
+
+
+@pytest.mark.parametrize(
+    ("product", "version", "names"),
+    [
+        ("redis", (8, 0, 2), {"CVE-2025-49844", "CVE-2026-23479", "redis#15522"}),
+        ("redis", (8, 0, 6), {"CVE-2026-23479", "redis#15522"}),
+        ("redis", (7, 4, 9), {"redis#15522"}),
+        ("redis", (7, 4, 10), set()),
+        ("redis", (6, 2, 6), {"CVE-2025-49844", "CVE-2026-25243", "redis#15522"}),
+        ("redis", (6, 2, 22), {"redis#15522"}),
+        ("redis", (6, 2, 23), set()),
+        ("redis", (8, 8, 0), {"redis#15522"}),
+        ("redis", (8, 8, 1), set()),
+        ("redis", (8, 10, 0), set()),
+        ("valkey", (7, 2, 13), {"CVE-2026-63639"}),
+        ("valkey", (8, 0, 9), {"CVE-2026-63639"}),
+        ("valkey", (8, 1, 8), {"CVE-2026-63639"}),
+        ("valkey", (9, 1, 2), set()),
+    ],
+)
+def test_release_has_its_unpatched_vulnerabilities(product, version, names):
+    release = servers.Release(product, version)
+    assert {item.name for item in servers.vulnerabilities(release)} == names
+
+
+@pytest.mark.parametrize("image", IMAGES.values())
+def test_no_default_image_has_a_known_vulnerability(image):
+    server = servers.server_of(image)
+    assert server is not None
+    assert not servers.vulnerabilities(server)
+    judged = {line for item in servers.VULNERABILITIES for line in item.fixed}
+    assert server.version[:2] in judged, "its line is in the table"
+
+
+@given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
+def test_defect_applies_from_first_release_until_fixed(product, version):
+    found = servers.of(product, version)
+    for one in servers.DEFECTS:
+        before = version < one.first or one.product != product
+        after = one.fixed is not None and version >= one.fixed
+        assert (one in found) == (not before and not after)
+
+
+@pytest.mark.parametrize(
+    ("release", "reference"),
+    [
+        ("6.3.2", "bullmq#4585"),
+        ("6.0.6", "bullmq#4479"),
+        ("5.81.4", "bullmq#4479"),
+        ("5.66.3", "bullmq#4378"),
+        ("6.3.3", None),
+        ("5.81.5", None),
+        ("4.18.3", None),
+        ("", None),
+        ("6.3.2-beta", None),
+        ("9" * 9000, None),
+    ],
+)
+def test_recognises_bullmq_releases_that_stall_workers(release, reference):
+    found = releases.defects(release)
+    assert [one.reference for one in found] == [reference] * bool(reference)
+    assert not any(releases.defects(one.better) for one in found)
+    if reference == "bullmq#4378":
+        assert releases.defects(release, by_sentinels=False) == ()
+
+
+def test_every_row_has_advice_and_a_source():
+    for one in servers.DEFECTS:
+        assert one.what
+        assert one.do
+        assert "#" in one.reference

@@ -1,0 +1,366 @@
+"""What a doctor says of a server that was looked at twice."""
+
+import math
+import re
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.cli.doctor import diagnoses
+from sturdis.health.doctor import run
+from sturdis.health.doctor.facts import Failures, Latency, QueueSamples, ServerActivity, Standstill
+from sturdis.health.doctor.history import Event, History
+from sturdis.health.doctor.judge import memory
+from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from tests.support import healthy_facts as healthy
+from tests.support.live_facts import (
+    CALM,
+    HELD,
+    IDLE,
+    MAILS,
+    NAME,
+    WORKER,
+    client,
+    disk_samples,
+    found,
+    full,
+    ids,
+    notes,
+    only,
+    queue,
+    risen,
+    sight,
+)
+
+pytestmark = pytest.mark.pure
+
+
+COUNTS = {"waiting": 3, "active": 1, "completed": 5}
+
+
+def test_healthy_busy_server_has_no_findings():
+    told = run.judge_server(Spec(), sight(queues=queue(CALM), clients=[WORKER]))
+    assert (told.found, told.unseen, told.exit_status) == ((), (), 0)
+
+
+@pytest.mark.parametrize("word", ["OOM", "READONLY", "NOREPLICAS", "MISCONF"])
+def test_error_counts_only_while_increasing(word):
+    field = f"errorstat_{word}"
+    told = only(sight(**risen(**{field: "count=20000"})))
+    assert (told.id, told.severity) == ("errors.rising", Severity.CRITICAL)
+    assert "10000 a second; clients retry without a pause" in told.seen
+    same = healthy.INFO | {field: "count=20000"}
+    assert ids(sight(before=same, after=same)) == []
+    slowly = only(sight(**risen(**{field: "count=2"})))
+    assert "1 a second" in slowly.seen
+    assert "without a pause" not in slowly.seen
+
+
+def test_missing_replicas_get_no_advice_that_risks_writes():
+    told = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
+    assert "config set" not in told.do
+    assert "has taken over" in told.do
+
+
+def test_reports_paused_queue_only_with_waiting_jobs():
+    paused = only(sight(queues=queue(replace(IDLE, is_paused=True)), clients=[WORKER]))
+    assert (paused.id, paused.severity) == ("queue.paused", Severity.MINOR)
+    older = replace(IDLE, is_paused=True, counts={"paused": 7})
+    assert "bull:mails: 7 jobs are waiting" in only(sight(queues=queue(older))).seen
+    assert ids(sight(queues=queue(replace(older, counts={})))) == [], "nothing waits"
+
+
+@pytest.mark.parametrize(
+    ("still", "name"),
+    [
+        (Standstill(limited=40), None),
+        (Standstill(limited=4000), "queue.limited"),
+    ],
+)
+def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
+    seen = sight(queues=queue(IDLE, standstill=still), clients=[WORKER])
+    assert ids(seen) == [name] * bool(name)
+    assert len(notes(seen)) == (not name)
+    assert ids(sight(queues=queue(IDLE, standstill=still))) == ["workers.none"]
+
+
+def test_a_limiter_without_expiry_holds_nothing_back():
+    """BullMQ only waits for a positive PTTL."""
+    seen = sight(queues=queue(IDLE, standstill=Standstill(limited=math.inf)), clients=[WORKER])
+    assert ids(seen) == ["workers.idle"]
+
+
+def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
+    seen = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
+    assert ids(seen) == []
+    assert (
+        "3 jobs are waiting while its workers are busy with 1; the last of these" in notes(seen)[0]
+    )
+    computing = replace(CALM, unlocked=frozenset({"6"}))
+    seen = sight(
+        queues=queue(computing, standstill=Standstill(busy=50)), clients=[client(NAME, flags="N")]
+    )
+    assert (ids(seen), len(notes(seen))) == (["jobs.stalled"], 1)
+    long = sight(queues=queue(CALM, standstill=Standstill(busy=3000)), clients=[WORKER])
+    assert (only(long).id, notes(long)) == ("workers.busy", ())
+
+
+def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
+    mark, history = Standstill(waited=60, checked=22), History(checked=8)
+    told = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
+    assert told.id == "workers.idle"
+    defective = replace(IDLE, release="6.3.0")
+    told = only(sight(queues=queue(defective, standstill=mark, history=history)))
+    assert (told.id, "upgrade BullMQ to 6.3.3" in told.do) == ("workers.idle", True)
+
+
+@pytest.mark.parametrize(
+    ("waited", "events"), [(3, ()), (60, [Event(5, "completed", "1")])], ids=["before", "during"]
+)
+def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
+    killed = queue(
+        replace(IDLE, release="6.3.0"),
+        standstill=Standstill(waited=waited, checked=22),
+        history=History(events, checked=8),
+    )
+    told = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
+    assert (told.id, told.why.startswith("Likeliest cause: its")) == ("workers.none", True)
+    restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
+    assert (ids(restarted), len(notes(restarted))) == ([], 1)
+
+
+def test_sentinel_defect_is_reported_only_with_sentinels():
+    stuck = queue(replace(IDLE, release="5.56.5"))
+    assert "Sentinel" not in only(sight(queues=stuck, clients=[WORKER])).why
+    watched = [WORKER, client("sentinel-0a1b2c3d-cmd")]
+    assert "Sentinel" in only(sight(queues=stuck, clients=watched)).why
+
+
+def test_reports_unknown_worker_state():
+    hidden = found(sight(queues=queue(IDLE), clients=Unseen("CLIENT LIST is refused")))[0]
+    assert "connections are not visible" in hidden.seen
+    nameless = client(flags="b", command="brpoplpush")
+    told = found(sight(queues=queue(IDLE), clients=[nameless]))
+    assert "1 without a name wait for jobs of some queue" in told[0].seen
+    elsewhere = only(sight(queues=queue(IDLE), clients=[replace(WORKER, db=3)]))
+    assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
+
+
+@pytest.mark.parametrize(
+    ("failures", "names"),
+    [
+        (Failures(50, 50, 9), ["jobs.failing"]),
+        (Failures(24, 50, 9), []),
+        (Failures(50, 50, 9_000_000), []),
+    ],
+)
+def test_a_queue_fails_if_most_of_its_last_jobs_did(failures, names):
+    assert ids(sight(queues=queue(CALM, failures=failures), clients=[WORKER])) == names
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        replace(IDLE, next_jobs=("8",)),
+        replace(IDLE, counts=COUNTS | {"completed": 6}),
+        CALM,
+        replace(IDLE, counts={"waiting": 0}),
+    ],
+)
+def test_moving_queue_is_healthy(after):
+    assert ids(sight(queues=queue(IDLE, after))) == []
+
+
+def test_unserved_jobs_are_reported_with_connected_clients():
+    stuck = queue(IDLE)
+    assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
+    told = only(sight(queues=stuck, clients=[WORKER, client()]))
+    assert (told.id, told.severity) == ("workers.idle", Severity.CRITICAL)
+    assert "its workers: 1 (10.0.0.7:4000, blocked for 1 s since BZPOPMIN)" in told.seen
+    assert "client kill addr 10.0.0.7:4000" in told.do
+
+
+@pytest.mark.slow
+def test_same_problem_in_many_queues_prints_one_entry():
+    many = [replace(IDLE, queue=Queue("bull", f"mails-{number}")) for number in range(5_000)]
+    seen = sight(queues=[QueueSamples(one, one) for one in many], clients=[client()] * 5_000)
+    told = run.judge_server(Spec(), seen)
+    assert [(one.id, one.queue) for one in told.found] == [
+        ("workers.none", one.queue.name) for one in many
+    ]
+    text = diagnoses.text(told, verbose=True)
+    assert "seen: 5,000 queues: bull:mails-0, " in text
+    assert len(text.splitlines()) < 25
+
+
+def test_same_problem_in_few_queues_prints_a_line_each():
+    few = [replace(IDLE, queue=Queue("bull", name)) for name in ("mails", "bills")]
+    seen = sight(queues=[QueueSamples(one, one) for one in few], clients=[])
+    text = diagnoses.text(run.judge_server(Spec(), seen), verbose=False)
+    assert text.count("[workers.none]") == 1
+    assert re.findall(r"(bull:\w+): ", text) == ["bull:mails", "bull:bills"]
+
+
+def test_queue_with_unread_active_jobs_may_be_healthy():
+    assert ids(sight(queues=queue(replace(IDLE, active=None)))) == []
+
+
+def test_commands_for_another_database_name_it():
+    elsewhere = replace(CALM, queue=Queue("bull", "mails", 2), highest=12)
+    told = only(sight(queues=queue(elsewhere), clients=[client()]))
+    assert told.seen.startswith("bull:mails (database 2): ")
+    assert told.do == "sturdis cli --db 2 incrby bull:mails:id 1000003"
+
+
+@pytest.mark.parametrize(
+    ("name", "own"),
+    [
+        (NAME, True),
+        (f"{NAME}:w:a", True),
+        (f"{NAME}:qe", False),
+        ("bull:mails", True),
+        ("bull:mails:w:a", True),
+        ("", False),
+        ("bull:eA==", False),
+    ],
+)
+def test_a_worker_is_known_by_its_name(name, own):
+    live = sight(clients=[client(name)]).activity
+    assert isinstance(live, ServerActivity)
+    assert bool(live.workers_of(MAILS)) is own
+
+
+JOBS = [
+    ({"highest": 12}, "ids.behind", "incrby bull:mails:id 1000003"),
+    ({"missing": frozenset({"4"})}, "jobs.missing", "queues check bull:mails"),
+    ({"twice": frozenset({"4"})}, "jobs.twice", "queues check bull:mails"),
+    ({"legacy": ("a::::0 1 * * *",)}, "repeat.legacy", "upsertJobScheduler"),
+]
+
+
+@pytest.mark.parametrize(("change", "name", "do"), JOBS)
+def test_misplaced_job_is_reported_with_a_fix(change, name, do):
+    told = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
+    assert (told.id, do in told.do) == (name, True), told
+
+
+@pytest.mark.parametrize("field", ["missing", "twice", "unlocked"])
+def test_ignores_anomaly_in_only_one_sample(field):
+    change: dict[str, Any] = {field: frozenset({"4"})}
+    odd = replace(CALM, active=frozenset({"4", "6"}), **change)
+    assert ids(sight(queues=queue(odd, CALM))) == []
+    assert ids(sight(queues=queue(CALM, odd))) == []
+
+
+def test_only_a_worker_can_recover_a_stalled_job():
+    stalled = replace(CALM, active=frozenset({"4"}), unlocked=frozenset({"4"}), counts={})
+    assert only(sight(queues=queue(stalled), clients=[WORKER])).severity is Severity.MINOR
+    alone = only(sight(queues=queue(stalled)))
+    assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
+    assert "1 of 1 active jobs have no lock: 4" in alone.seen
+
+
+@pytest.mark.parametrize(
+    ("live", "sign"),
+    [
+        (risen(aof_delayed_fsync="2"), "rose by 2"),
+        ({"disk_samples": disk_samples(12, 20)}, "12 of 20 samples"),
+        ({"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}}, "2500 ms, 3 s ago"),
+    ],
+)
+def test_a_slow_disk_shows_in_three_ways(live, sign):
+    told = found(sight(**live))
+    assert (told[0].id, sign in told[0].seen) == ("disk.slow", True)
+
+
+def test_ignores_past_disk_slowness():
+    assert (
+        ids(
+            sight(
+                disk_samples=disk_samples(2, 20), latencies={"aof-write": Latency(600, 2500, 4000)}
+            )
+        )
+        == []
+    )
+    assert ids(sight(disk_samples=disk_samples(3, 4))) == []
+
+
+def test_full_memory_shows_usage_and_what_can_be_deleted():
+    told = full()
+    assert told.id == "memory.used"
+    assert "events of bull:mails: 10000 take 54Mi\n" in told.seen
+    assert "completed of bull:mails: 90000 take 40Mi ± 1Mi" in told.seen
+    assert told.seen.index("events of") < told.seen.index("waiting of")
+    assert told.do.startswith("sturdis doctor --free-memory    deletes completed jobs")
+    assert "sturdis cli config set maxmemory 768mb" in told.do
+    assert "keep failed of bull:mails: 2 of those" in told.do
+    assert "waiting" not in told.do
+    assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen
+
+
+def test_shows_memory_usage_without_maxmemory():
+    seen = sight(memory=HELD)
+    config = healthy.CONFIG | {"maxmemory": "0"}
+    told = found(replace(seen, server=replace(seen.server, config=config)))
+    (unset,) = (one for one in told if one.id == "memory.maxmemory")
+    assert "events of bull:mails: 10000 take 54Mi" in unset.seen
+    assert unset.do.startswith("sturdis cli config set maxmemory ")
+
+
+@pytest.mark.parametrize("workers", [(), (WORKER,)])
+def test_no_advice_to_start_workers_while_memory_is_full(workers):
+    info = healthy.INFO | {"used_memory": "640000000"}
+    seen = sight(queues=queue(IDLE), clients=workers, before=info, after=info)
+    (stuck,) = (one for one in found(seen) if one.id.startswith("workers."))
+    assert stuck.do.startswith("free memory first")
+
+
+def test_advice_never_deletes_unfinished_jobs():
+    kinds = ("waiting", "delayed", "active", "prioritized", "failed", "completed", "events")
+    shares = [MemoryShare(f"{kind} of x", MAILS, kind, 9, 9 << 20) for kind in kinds]
+    shares.append(MemoryShare("keys", None, "keys", 9, 9 << 20))
+    assert {share.kind for _queue, share in memory.deletable(shares)} == {"completed", "events"}
+
+
+@pytest.mark.parametrize(
+    ("live", "name"),
+    [
+        (risen(total_connections_received="100"), "clients.churn"),
+        ({"clients": [client(idle=100) for _ in range(100)]}, "clients.leak"),
+        ({"clients": [client(pending=20 << 20)]}, "clients.slow"),
+        ({"clients": [client(flags="O", command="monitor")]}, "clients.slow"),
+        ({"clients": [client(flags="b", command="bzpopmin")]}, "clients.contract"),
+        ({"clients": [client(flags="b", command="brpoplpush")]}, "clients.contract"),
+        ({"after": healthy.INFO | {"mem_clients_normal": str(90 << 20)}}, "memory.buffers"),
+        (
+            {"after": healthy.INFO | {"used_memory": "900000000", "used_memory_rss": "1800000000"}},
+            "memory.fragmented",
+        ),
+    ],
+)  # fmt: skip
+def test_reports_connection_costs(live, name):
+    assert ids(sight(**live)) == [name]
+
+
+@pytest.mark.parametrize(("connections", "names"), [(90, []), (130, ["clients.churn"])])
+def test_proxy_health_checks_neither_cause_nor_hide_churn(connections, names):
+    counters = risen(total_connections_received=str(connections), cmdstat_role="calls=40,usec=9")
+    assert ids(sight(**counters)) == names
+
+
+def test_growing_pool_is_not_churn():
+    grown = risen(total_connections_received="100", connected_clients="104")
+    assert ids(sight(**grown)) == []
+
+
+def test_reports_denied_reads_and_judges_the_rest():
+    hidden = Unseen("CLIENT LIST is refused: NOPERM")
+    told = run.judge_server(Spec(), sight(clients=hidden, queues=queue(CALM)))
+    assert (told.unseen, told.exit_status) == ((hidden,), 3)
+    lost = Unseen("LOADING")
+    told = run.judge_server(Spec(), replace(sight(), activity=lost))
+    assert told.unseen == (lost,)

@@ -1,0 +1,24 @@
+"""What the last words of a server mean."""
+
+import pytest
+
+from sturdis.access.kubernetes import troubles
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize("words", [words for words, _meaning in troubles.KNOWN_LINES])
+def test_known_log_lines_get_advice(words):
+    sample = _sample(words)
+    meaning = troubles.log_meaning(f"1:M * Server initialized\n{sample}\n")
+    assert meaning is not None
+    assert meaning.do
+
+
+def _sample(pattern: str) -> str:
+    """Make a line that a pattern's first alternative matches, of patterns as simple as ours."""
+    return pattern.split("|", maxsplit=1)[0].replace("(?:command )?", "")
+
+
+def test_unknown_log_lines_are_quoted_without_a_guess():
+    assert troubles.log_meaning("all is well\n") is None

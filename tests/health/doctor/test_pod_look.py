@@ -1,0 +1,129 @@
+"""The script that looks from inside a pod, run by the shells that images have."""
+
+import os
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+from sturdis.access.kubernetes import pod as kubernetes_pod
+from sturdis.access.kubernetes.streams import ProgramResult
+from sturdis.access.local import ports
+from sturdis.model.facts import NotVisible, Unseen
+from sturdis.model.manifests import Manifest
+from tests.support.servers import start_server
+
+SHELLS = {"dash": ("dash",), "bash": ("bash", "--posix"), "busybox": ("busybox", "sh")}
+MEBI = 1 << 20
+UNLIMITED_V1 = 9223372036854771712
+"""What version 1 of the cgroups writes where there is no limit."""
+
+SHOWN = """\
+limit {limit}
+overcommit 1
+huge_pages {pages}
+disk {disk}
+memory.MemTotal 8388608
+memory.MemAvailable 4194304
+memory.SwapFree 0
+memory.CommitLimit 4194304
+memory.Committed_AS 1048576
+resolved 10.0.0.1
+reply PONG
+"""
+
+
+def pod(limit: str | None = None) -> Manifest:
+    resources = {"resources": {"limits": {"memory": limit}}} if limit else {}
+    return {"spec": {"containers": [{"name": "other"}, {"name": "redis", **resources}]}}
+
+
+def look(
+    *, limit: object = "max", pages: str = "always [madvise] never", disk: str = "10 4096",
+    asked: str | None = None,
+) -> kubernetes_pod.PodView:  # fmt: skip
+    out = SHOWN.format(limit=limit, pages=pages, disk=disk).encode()
+    found = kubernetes_pod.read(ProgramResult(0, out, b""), pod(asked), "redis")
+    assert isinstance(found, kubernetes_pod.PodView)
+    return found
+
+
+every_shell = pytest.mark.parametrize(
+    "shell", [name for name in SHELLS if shutil.which(SHELLS[name][0])]
+)
+
+
+@every_shell
+def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
+    words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
+    ran = subprocess.run(words, capture_output=True, check=True)
+    found = kubernetes_pod.read(ProgramResult(0, ran.stdout, ran.stderr), pod(), "redis")
+    assert isinstance(found, kubernetes_pod.PodView)
+    machine = found.machine
+    assert isinstance(machine.memory_limit, int)
+    assert machine.memory_limit <= os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    assert isinstance(machine.available, int)
+    assert isinstance(machine.commit_room, int)
+    assert machine.overcommit == Path("/proc/sys/vm/overcommit_memory").read_text().strip()
+    disk = os.statvfs(tmp_path)
+    assert isinstance(machine.disk_free, int)
+    assert 0 < machine.disk_free <= disk.f_blocks * disk.f_frsize
+    assert found.asked.reply, "what redis-cli said, or the shell that found none"
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.tier("redis-server")
+@every_shell
+def test_retries_refused_connection(shell, tmp_path):
+    port = ports.free_port()
+    words = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
+    with subprocess.Popen(words, stdout=PIPE, stderr=PIPE, text=True) as asking:
+        assert any("Connection refused" in line for line in asking.stderr or ())
+        asking.send_signal(signal.SIGSTOP)  # however long the server takes to start
+        with start_server(tmp_path, port=port):
+            asking.send_signal(signal.SIGCONT)
+            assert asking.communicate()[0].endswith("reply PONG\n")
+
+
+@pytest.mark.parametrize(
+    ("shown", "asked", "limit", "by"),
+    [
+        (256 * MEBI, None, 256 * MEBI, "its cgroup"),
+        ("max", "128Mi", 128 * MEBI, "the container's limit"),
+        (UNLIMITED_V1, "128Mi", 128 * MEBI, "the container's limit"),
+        ("", None, 8 << 30, "all memory of the node"),
+        ("max", None, 8 << 30, "all memory of the node"),
+        (16 << 30, None, 8 << 30, "all memory of the node"),
+    ],
+)
+def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
+    machine = look(limit=shown, asked=asked).machine
+    assert (machine.memory_limit, machine.limited_by) == (limit, by)
+
+
+def test_reports_facts_that_the_container_hides():
+    assert look().machine.huge_pages == "madvise"
+    assert isinstance(look(pages="").machine.huge_pages, NotVisible)
+    assert look(disk="10 4096").machine.disk_free == 40960
+    odd = look(disk="stat: unrecognized option: f").machine.disk_free
+    assert odd == Unseen("stat -f: stat: unrecognized option: f")
+
+
+def test_failed_container_read_is_unseen_with_its_error():
+    found = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
+    assert found == Unseen("the container's sh: sh: not found")
+
+
+@pytest.mark.parametrize(
+    ("told", "reply"),
+    [
+        ({"reply": "PONG"}, "PONG"),
+        ({"reply": ""}, "no reply within 12 s"),
+        ({}, "no reply within 12 s"),
+    ],
+)
+def test_reports_reply_timeout(told, reply):
+    assert kubernetes_pod.read_answer(told).reply == reply

@@ -1,0 +1,82 @@
+"""An archiver that cannot start is named as the cause; a stand-in is the API server."""
+
+import os
+import threading
+
+import pytest
+
+from sturdis.access.kubernetes.api import connect
+from sturdis.access.kubernetes.troubles import troubles
+from sturdis.access.kubernetes.watch import DeploymentWatch
+from sturdis.health.doctor import run
+from sturdis.model.render import archive
+from sturdis.model.report import Severity
+from sturdis.model.spec import Archive, Spec, Tools
+from sturdis.model.target import ClusterRequest
+from tests.support.api_server import holding
+from tests.support.cluster_objects import pod
+
+SPEC = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="absent:1"))
+THERE = ClusterRequest("there")
+
+NO_IMAGE = {"waiting": {"reason": "ImagePullBackOff", "message": "manifest unknown"}}
+NO_SECRET = {
+    "waiting": {"reason": "CreateContainerConfigError", "message": 'secret "s3" not found'}
+}
+RUNNING = {"running": {}}
+
+
+def server(restore):
+    found = pod(SPEC, ready=False) | {"kind": "Pod"}
+    found["status"]["initContainerStatuses"] = [{"name": "restore", "state": restore}]
+    return found
+
+
+def archiver(state, created="2026-01-02T00:00:00Z"):
+    about = {"name": "archiver", "labels": archive.selector(SPEC), "creationTimestamp": created}
+    status = {"name": "archive", "image": "absent:1", "ready": False, "state": state}
+    return {"kind": "Pod", "metadata": about, "status": {"containerStatuses": [status]}}
+
+
+@pytest.fixture
+def held(tmp_path):
+    """Give the list of the objects that the cluster has."""
+    found = []
+    with holding(found, tmp_path) as kubeconfig:
+        os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
+        yield found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("state", "what", "do"),
+    [
+        (NO_IMAGE, "absent:1 of container archive cannot be pulled", "tools.image"),
+        (NO_SECRET, "container archive cannot be created", "Secret that is missing"),
+        (RUNNING, "waits for what its archive has", "-c restore"),
+    ],
+)
+def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(state, what, do, held):
+    held += [server(RUNNING), archiver(NO_IMAGE, "2026-01-01T00:00:00Z"), archiver(state)]
+    with connect(THERE, SPEC) as (cluster, spec):
+        before = set(threading.enumerate())
+        seen, *_later = DeploymentWatch(cluster, spec, 2).scenes()
+        for watching in set(threading.enumerate()) - before:
+            watching.join()
+    (trouble,) = troubles(seen, cluster.commands)
+    assert what in trouble.what
+    assert do in trouble.do
+
+
+@pytest.mark.parametrize(
+    ("restore", "severity"), [(RUNNING, Severity.CRITICAL), ({"terminated": {}}, Severity.SERIOUS)]
+)
+def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(restore, severity, held):
+    owner = {"kind": "StatefulSet", "metadata": {"name": "redis"}, "spec": {"replicas": 1}}
+    held += [owner, server(restore), archiver(NO_IMAGE)]
+    found = {one.id: one for one in run.doctor(THERE, SPEC).found}
+    assert "pod.restoring" not in found
+    assert (found["pod.archiver"].severity, found["pod.archiver"].seen) == (
+        severity,
+        "manifest unknown",
+    )

@@ -1,0 +1,75 @@
+"""`doctor` and `verify` name the server that they change, and work on every release."""
+
+import json
+import os
+
+import pytest
+
+from sturdis.health.doctor import run
+from sturdis.health.verify.run import verify
+from sturdis.model.report import Verdict
+from sturdis.queues import log
+from tests import matrix
+from tests.support.examining import COMPLETED, examined, fill_with_completed_jobs, ids
+from tests.support.faults import url_of
+from tests.support.running import sturdis
+from tests.support.servers import start_server
+
+
+@pytest.mark.tier("embedded")
+def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
+    with start_server(tmp_path) as server:
+        url = url_of(server)
+        env = {**os.environ, "REDIS_URL": url}
+        named = f"server   {url} (from REDIS_URL)"
+        assert named in sturdis("verify", "--write", env=env).stderr
+        on = sturdis("doctor", "--append-only", "--yes", env=env)
+        assert named in on.stderr
+        fill_with_completed_jobs(server)
+        declined = sturdis("doctor", "--free-memory", env=env)
+        assert named in declined.stderr
+        assert "usage.not_agreed" in declined.stderr
+        freed = json.loads(sturdis("doctor", "--free-memory", "--yes", "--json", env=env).stdout)
+        deleted = COMPLETED - server.call("ZCARD", "bull:mails:completed")
+    assert (freed["origin"], freed["jobs"], freed["coverage"]["complete"]) == (
+        "REDIS_URL", deleted, True,
+    )  # fmt: skip
+    entries = [json.loads(line) for line in log.path().read_text().splitlines()]
+    *_of_earlier_tests, switched, cleaned = (one for one in entries if one["target"] == url)
+    assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
+    assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_second_run_reports_no_settings_change(tmp_path, row):
+    settings = ("--appendonly", "yes", "--maxmemory", "200mb")
+    with start_server(tmp_path, *settings, server=row.server) as server:
+        verify(url_of(server))
+        found = {one.check: one.verdict for one in verify(url_of(server), write=True).findings}
+        examination = examined(server)
+    assert found["persistence.lasting"] is found["bullmq.job"] is Verdict.PASS
+    assert found["settings.lasting"] is not Verdict.WARN
+    assert Verdict.UNKNOWN not in found.values()
+    assert (ids(examination), examination.unseen) == (set(), ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
+def test_fixes_work_on_each_release(tmp_path, row):
+    with start_server(tmp_path, server=row.server) as server:
+        url = url_of(server)
+        server.call("SET", "key", 1)
+        assert run.switch_on(url, agree=lambda _plan: None).seconds
+        assert server.info("persistence")["aof_enabled"] == "1"
+        lasting = next(one for one in verify(url).findings if one.check == "persistence.lasting")
+        assert lasting.verdict is Verdict.WARN
+        assert run.heal(url, agree=lambda _plan: None).steps == ()
+        fill_with_completed_jobs(server)
+        assert run.free_memory(url, agree=lambda _plan: None).jobs > 0
+
+
+def test_second_log_is_not_taken_for_a_host(tmp_path):
+    (tmp_path / "b.log").touch()
+    refused = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
+    assert (refused.returncode, "--logs FILE --logs FILE" in refused.stderr) == (2, True)

@@ -1,0 +1,62 @@
+"""When a doctor says that what is written is not forced to the disk, and when it does not."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.health.doctor.facts import DiskSample, ServerActivity
+from sturdis.health.doctor.judge import server
+from sturdis.model.commands import PLAIN
+from tests.support import healthy_facts as healthy
+
+pytestmark = pytest.mark.pure
+
+
+def disk_sample(at: int, turns: int | None, size: int, *, is_syncing: bool = False) -> DiskSample:
+    return DiskSample(at / 10, turns, size, is_syncing)
+
+
+def disk_samples(*, grew: int, fsync: int | None = None, count: int = 21) -> list[DiskSample]:
+    """Glances a tenth of a second apart: the file grew before one of them, and was fsynced."""
+    return [
+        disk_sample(at, 7 + (fsync is not None and at >= fsync), 100 + (at >= grew))
+        for at in range(count)
+    ]
+
+
+def told(seen: list[DiskSample], fsync: str = "everysec", **info: str) -> list[str]:
+    live = ServerActivity(2.0, dict(healthy.INFO), healthy.INFO | info, disk_samples=seen)
+    return [one.id for one in server.unsynced(live, fsync, PLAIN)]
+
+
+def test_reports_unsynced_write_with_a_fix():
+    assert told(disk_samples(grew=3)) == ["disk.unsynced"]
+    live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
+    (one,) = server.unsynced(live, "everysec", PLAIN)
+    assert "in the 1.7 s" in one.seen
+    assert one.do.splitlines()[0] == "sturdis cli config set appendfsync always"
+    assert one.do.splitlines()[2].startswith("sturdis cli config set appendfsync everysec")
+
+
+@given(st.integers(1, 20), st.integers(1, 20))
+def test_later_fsync_clears_the_finding(grew, later):
+    assert told(disk_samples(grew=grew, fsync=min(20, grew + later))) == []
+    assert told(disk_samples(grew=grew, fsync=grew)) == [], "between two disk_samples"
+
+
+@pytest.mark.parametrize(
+    ("seen", "fsync", "info"),
+    [
+        ([], "everysec", {}),
+        (disk_samples(grew=0), "everysec", {}),
+        (disk_samples(grew=6), "everysec", {}),
+        (disk_samples(grew=3), "always", {}),
+        (disk_samples(grew=3), "no", {}),
+        (disk_samples(grew=3), "", {}),
+        (disk_samples(grew=3), "everysec", {"aof_rewrite_in_progress": "1"}),
+        ([disk_sample(at, 7, at, is_syncing=at == 20) for at in range(21)], "everysec", {}),
+        ([disk_sample(at, None, at) for at in range(21)], "everysec", {}),
+    ],
+)
+def test_no_finding_if_fsync_is_not_due_running_or_unseen(seen, fsync, info):
+    assert told(seen, fsync, **info) == []

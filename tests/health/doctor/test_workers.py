@@ -1,0 +1,121 @@
+"""Why jobs wait and nobody takes them, told apart by `doctor` on queues of real workers."""
+
+import itertools
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.model.replies import count
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.examining import SETTINGS, examined, ids, told
+from tests.support.servers import Server, start_server, wait_until
+
+pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
+
+SCRIPT = SUPPORT / "workers.mjs"
+NOW = int(time.time() * 1000)
+
+
+@contextmanager
+def workers(port: int) -> Iterator[subprocess.Popen[str]]:
+    """Run the workers of `workers.mjs` until the block ends."""
+    command = [tiers.program("node"), str(SCRIPT), str(port)]
+    with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
+        try:
+            await_word(process, "ready")
+            yield process
+        finally:
+            process.kill()
+
+
+def await_word(process: subprocess.Popen[str], word: str) -> None:
+    assert process.stdout is not None
+    assert any(line.strip() == word for line in process.stdout), f"no {word}"
+
+
+def start_worker(process: subprocess.Popen[str], queue: str) -> None:
+    assert process.stdin is not None
+    process.stdin.write(queue)
+    process.stdin.flush()
+    await_word(process, "started")
+
+
+def left(server: Server, key: str) -> int:
+    """Return the milliseconds after which a key expires."""
+    return count(server.call("PTTL", key))
+
+
+def queues_of(found: Diagnoses, name: str) -> list[str]:
+    """Return the queues that have a problem."""
+    seen = (one.seen.splitlines() for one in found.found if one.id == name)
+    return [line.partition(": ")[0] for lines in seen for line in lines]
+
+
+def add_by_hand(server: Server, queue: str, job: int = 1) -> None:
+    key = f"bull:{queue}:"
+    server.call("HSET", f"{key}{job}", "timestamp", NOW, "opts", "{}", "data", "{}")
+    server.call("SET", f"{key}id", job)
+    server.call("LPUSH", f"{key}wait", job)
+    server.call("ZADD", f"{key}marker", 0, "0")
+
+
+def wait_until_connected(server: Server) -> None:
+    wait_until(lambda: server.call("LLEN", "bull:bull-3:wait") == 0, "a healthy worker")
+    wait_until(lambda: left(server, "bull:stuck:stalled-check") > 9000, "a sign of life")
+
+
+@contextmanager
+def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
+    """Run workers on a server that was away, so that the defective one never takes its job.
+
+    It only hangs if it gives up while it is not connecting, which a busy machine may prevent.
+    """
+    lasting = (*SETTINGS, "--appendfsync", "always")
+    with ExitStack() as stack:
+        server = stack.enter_context(start_server(folder, *lasting))
+        process = stack.enter_context(workers(server.port))
+        for job in itertools.count(1):
+            server.kill()
+            await_word(process, "parked")
+            server = stack.enter_context(start_server(folder, *lasting, port=server.port))
+            add_by_hand(server, "stuck", job)
+            wait_until_connected(server)
+            if server.call("LLEN", "bull:stuck:wait") == 1:
+                break
+        yield server, process
+
+
+@pytest.mark.slow
+def test_explains_why_jobs_wait(tmp_path):
+    with stuck(tmp_path / "data") as (server, process):
+        add_by_hand(server, "nobody")
+        found = examined(server)
+        # Well below what is used: buffers that shrink would let the new worker fetch its job.
+        server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) // 2)
+        start_worker(process, "nobody")
+        full = examined(server)
+    assert queues_of(found, "workers.none") == ["bull:nobody"]
+    assert queues_of(found, "workers.idle") == ["bull:stuck"]
+    idle = told(found, "workers.idle")
+    assert "BullMQ 6.3.2" in idle.why
+    assert "upgrade BullMQ to 6.3.3" in idle.do
+    assert queues_of(found, "queue.paused") == ["bull:paused"]
+    assert queues_of(found, "jobs.failing") == ["bull:failing"]
+    assert re.search(r"(\d+) of the last \1 jobs failed", told(found, "jobs.failing").seen)
+    assert "no route to the printer" in told(found, "jobs.failing").seen
+    notes = {note.partition(": ")[0]: note for note in found.notes if "backup" not in note}
+    assert notes.keys() == {"bull:busy", "bull:limited"}
+    assert "busy with 1" in notes["bull:busy"]
+    assert "rate limit, which ends in" in notes["bull:limited"]
+    assert ids(found) == {
+        "workers.none", "workers.idle", "queue.paused", "jobs.failing", "bullmq.release",
+    }  # fmt: skip
+    assert "bull:nobody" in queues_of(full, "workers.refused")
+    assert told(full, "workers.refused").do.startswith("free memory first")

@@ -1,0 +1,136 @@
+"""Whether anybody takes the jobs of a queue, judged on a real server with real workers."""
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from bullmq import Queue, Worker
+
+from sturdis.access.local import ports
+from sturdis.drill.load.python_bullmq import connect_bullmq
+from sturdis.health.probe import run
+from sturdis.health.probe.judge import State
+from sturdis.model.address import Address
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, Server, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+ROOT = Path(__file__).parents[3]
+PACKAGES = ROOT / "examples/bullmq/node_modules"
+
+PASSWORD = "secret"
+
+LANGUAGES = {"js": ("probe.mjs", "node"), "python": ("probe.py", sys.executable)}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with start_server(tmp_path_factory.mktemp("server") / "data") as running:
+        yield running
+
+
+async def add(
+    server: Server, name: str, *, paused: bool = False, password: str | None = None
+) -> None:
+    async with connect_bullmq(Address(LOOPBACK, server.port, password=password)) as client:
+        queue = Queue(name, {"connection": client})
+        await queue.add("job", {})
+        if paused:
+            await queue.pause()
+
+
+def judged(server: Server, name: str, seconds: float = 1) -> tuple[State, str]:
+    address = f"redis://{LOOPBACK}:{server.port}"
+    (verdict,) = run.probe([name], address, seconds=seconds).queues
+    return verdict.state, verdict.why
+
+
+def test_stuck_jobs_fail_the_read_only_probe(server):
+    asyncio.run(add(server, "left"))
+    before = server.info("persistence")["rdb_changes_since_last_save"]
+    target = f"redis://{LOOPBACK}:{server.port}"
+    probed = sturdis("probe", "--target", target, "--seconds", "1", "left", "none")
+    assert probed.returncode == 1
+    assert probed.stdout == (
+        "stuck    bull:left: 1 job waiting, and none was taken in 1 s: restart its workers\n"
+        "unknown  bull:none: there is no such queue\n"
+    )
+    assert server.info("persistence")["rdb_changes_since_last_save"] == before
+
+
+def test_paused_and_rate_limited_queues_are_healthy(server):
+    asyncio.run(add(server, "paused", paused=True))
+    asyncio.run(add(server, "limited"))
+    server.call("SET", "bull:limited:limiter", 1, "PX", 600_000)  # as a worker at its limit does
+    assert judged(server, "paused") == (State.TAKEN, "it is paused")
+    assert judged(server, "limited") == (State.TAKEN, "its rate limit holds 1 job back")
+
+
+def test_worker_on_a_long_job_is_healthy(server):
+    async def work() -> list[tuple[State, str]]:
+        taken, done = asyncio.Event(), asyncio.Event()
+
+        async def process(_job: object, _token: str) -> None:
+            taken.set()
+            await done.wait()
+
+        await add(server, "long")
+        connection = connect_bullmq(Address(LOOPBACK, server.port))
+        worker = Worker("long", process, {"connection": connection})
+        await taken.wait()
+        await add(server, "long")
+        found = [await asyncio.to_thread(judged, server, "long")]
+        # a worker that computes renews no lock
+        server.call("DEL", *keys_of_locks(server))
+        found.append(await asyncio.to_thread(judged, server, "long"))
+        done.set()
+        await worker.close(force=True)
+        return found
+
+    with_lock, without = asyncio.run(work())
+    assert with_lock == (State.TAKEN, "1 job in work, 1 waiting")
+    assert without[0] is State.TAKEN
+    assert "lost its lock" in without[1]
+
+
+def keys_of_locks(server: Server) -> tuple[bytes, ...]:
+    keys = server.call("KEYS", "bull:long:*:lock")
+    assert isinstance(keys, tuple)
+    return tuple(key for key in keys if isinstance(key, bytes))
+
+
+def test_unreachable_server_fails_only_a_strict_probe():
+    target = ("--target", f"redis://{LOOPBACK}:{ports.free_port()}")
+    probed = sturdis("probe", *target, "mails")
+    assert probed.returncode == 0
+    assert probed.stdout.startswith("unknown  bull:mails: nothing accepts connections at")
+    assert sturdis("probe", "--strict", *target, "mails").returncode == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", [pytest.param("js", marks=pytest.mark.tier("node")), "python"])
+def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
+    text = (ROOT / "docs/workers.md").read_text()
+    file, program = LANGUAGES[language]
+    (lines,) = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    (tmp_path / file).write_text(lines)
+    (tmp_path / "node_modules").symlink_to(PACKAGES)
+
+    def status(name: str, port: int, password: str = PASSWORD) -> int:
+        login = {"REDIS_URL": f"redis://{LOOPBACK}:{port}", "REDIS_PASSWORD": password}
+        command = [program, str(tmp_path / file), name, "1"]
+        return subprocess.run(command, env=os.environ | login, check=False).returncode
+
+    with start_server(tmp_path / "data", "--requirepass", PASSWORD, ready="-NOAUTH") as closed:
+        asyncio.run(add(closed, "left", password=PASSWORD))
+        asyncio.run(add(closed, "held", paused=True, password=PASSWORD))
+        assert status("left", closed.port) == 1
+        assert status("held", closed.port) == 0
+        assert status("empty", closed.port) == 0
+        assert status("left", closed.port, "wrong") == 0
+        assert status("left", ports.free_port()) == 0

@@ -1,0 +1,147 @@
+"""`verify` as a user who may not do everything, or of a server that does not know everything."""
+
+import os
+
+import pytest
+
+from sturdis.model.spec import Memory, Spec
+from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.servers import start_server
+from tests.support.verdicts import NOT_SHOWN_HERE, troubles
+
+SPEC = Spec(memory=Memory(maxmemory=16 * 2**20))
+WELL = (
+    "--appendonly", "yes", "--aof-timestamp-enabled", "yes", "--tcp-keepalive", "60",
+    "--maxmemory", "16mb",
+)  # fmt: skip
+
+KEYS = {
+    "bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "keys.expiry",
+}  # fmt: skip
+OF_SETTINGS = {"access", "configuration", "persistence.appendfsync"}
+"""The checks that judge a setting which INFO does not report."""
+TRIED = {"bullmq.features", "bullmq.job"}
+
+NEEDED_BY = {
+    "bzpopmin": {"bullmq.features"},
+    "client|list": set(),
+    "client|setname": set(),
+    "config|get": {
+        "access", "configuration", "persistence.appendfsync", "persistence.disk",
+        "persistence.folder", "persistence.lasting", "persistence.loaded", "persistence.snapshots",
+    },
+    "dbsize": KEYS,
+    "del": {"roundtrip", "bullmq.job"},
+    "eval": {"bullmq.features"},
+    "evalsha": TRIED,
+    "exec": {"bullmq.features"},
+    "exists": KEYS | {"bullmq.job"},
+    "expire": {"bullmq.features"},
+    "get": KEYS | {"roundtrip", *TRIED},
+    "hget": {"bullmq.job"},
+    "hmget": KEYS | {"bullmq.job"},
+    "info": KEYS | {
+        "bullmq.job", "clients", "keys.expiry", "memory.overcommit", "memory.room", "memory.used",
+        "memory.hugepages", "persistence.disk", "persistence.fsync", "persistence.lasting",
+        "persistence.folder", "persistence.loaded", "persistence.rewrite", "persistence.write",
+        "replicas", "role", "server.version",
+    },
+    "llen": KEYS | {"bullmq.job"},
+    "lrange": KEYS,
+    "lpos": {"bullmq.features"},
+    "lset": {"bullmq.features"},
+    "memory|usage": set(),
+    "multi": {"bullmq.features"},
+    "ping": {"ping"},
+    "pttl": {"bullmq.features", "keys.expiry"},
+    "rpoplpush": TRIED,
+    "rpush": {"bullmq.features"},
+    "scan": KEYS,
+    "script|exists": {"bullmq.features"},
+    "set": {"roundtrip", *TRIED},
+    "unlink": set(),
+    "xadd": TRIED,
+    "xlen": KEYS,
+    "xread": {"bullmq.features"},
+    "xtrim": TRIED,
+    "zadd": TRIED,
+    "zcard": KEYS | {"bullmq.job"},
+    "zcount": KEYS,
+    "zrange": KEYS,
+}  # fmt: skip
+"""Commands that a look needs, and the checks that cannot do without each."""
+
+
+@pytest.fixture(params=SERVERS, scope="module")
+def server(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("acl")
+    with start_server(folder, *WELL, server=request.param) as server:
+        server.call("SET", "mine", "1")
+        server.call("SET", "bull:mails:id", "1")
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+        yield server
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("command", NEEDED_BY)
+def test_denied_command_makes_its_checks_unknown(server, command):
+    rules = ("reset", "on", "nopass", "~*", "&*", "+@all", f"-{command}")
+    server.call("ACL", "SETUSER", "looker", *rules)
+    found = troubles(server.port, spec=SPEC, user="looker")
+    defects = found.pop("server.defects", "none open")
+    if found.get("persistence.fsync") == "warn":  # the disk is busy, whatever the user may do
+        del found["persistence.fsync"]
+    expected = dict.fromkeys(set(NEEDED_BY[command]) - NOT_SHOWN_HERE, "unknown")
+    if command == "config|get":
+        expected |= dict.fromkeys(expected.keys() - OF_SETTINGS, "n/a")
+    assert found == expected
+    assert (defects == "unknown") == (command == "info")
+
+
+def test_cleans_up_without_unlink_permission(server):
+    server.call("FLUSHALL")
+    rules = ("reset", "on", "nopass", "~*", "&*", "+@all", "-unlink")
+    server.call("ACL", "SETUSER", "looker", *rules)
+    troubles(server.port, spec=SPEC, user="looker")
+    assert server.call("DBSIZE") == 0
+
+
+def test_denied_keys_make_write_checks_unknown(server):
+    rules = ("reset", "on", "nopass", "~bull:*", "&*", "+@all")
+    server.call("ACL", "SETUSER", "looker", *rules)
+    found = troubles(server.port, spec=SPEC, user="looker")
+    assert found["roundtrip"] == found["bullmq.job"] == found["bullmq.features"] == "unknown"
+    assert "fail" not in found.values()
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("program", SERVERS)
+@pytest.mark.parametrize("command", ["CONFIG", "DBSIZE", "GET", "INFO", "PING", "SCAN"])
+def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
+    ready = "" if command == "PING" else "+PONG"
+    renamed = ("--rename-command", command, "elsewhere")
+    with start_server(tmp_path, *WELL, *renamed, server=program, ready=ready) as server:
+        server.call("SET", "mine", 1)
+        found = troubles(server.port, spec=SPEC)
+    found.pop("server.defects", None)
+    # BullMQ's scripts call GET and INFO by name: to them it is missing.
+    broken = {check for check, given in found.items() if given not in ("unknown", "n/a")}
+    assert broken <= {"bullmq.job", "bullmq.features"}
+    assert "unknown" in found.values()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", SERVERS)
+def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
+    with start_server(tmp_path, "--user", "nobody", "on", ">pw", "-@all", server=program) as server:
+        url = f"redis://nobody@127.0.0.1:{server.port}"
+        environ = {**os.environ, "REDISCLI_AUTH": "pw"}
+        answer = sturdis("verify", "-v", url, env=environ)
+        assert (answer.returncode, answer.stderr) == (3, "")
+        assert "pass[bullmq.job]" not in answer.stdout
+        refused = sturdis("cli", "--target", url, "ping", env=environ)
+        assert (refused.returncode, refused.stdout.split()[0]) == (1, "NOPERM")
+        other = sturdis("verify", f"{url}/3", env=environ)
+        assert (other.returncode, error_code(other)) == (13, "target.refused")

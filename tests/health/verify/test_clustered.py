@@ -1,0 +1,162 @@
+"""`verify`, `doctor` and `advise` given a node of a Redis or Valkey Cluster."""
+
+import asyncio
+import json
+
+import pytest
+from bullmq import Queue, Worker
+
+from sturdis.access.local import binaries
+from sturdis.drill.load.python_bullmq import connect_bullmq
+from sturdis.health.probe.judge import State
+from sturdis.health.probe.run import probe
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model.address import Address
+from sturdis.model.replies import text
+from sturdis.model.slots import parse
+from tests.support.clusters import clustered
+from tests.support.examining import COMPLETED, fill_with_completed_jobs
+from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.servers import LOOPBACK, Server, wait_until
+from tests.support.verdicts import not_passed
+
+EMBEDDED = binaries.find_embedded() or ""
+
+
+def url(server: Server) -> str:
+    return f"redis://{LOOPBACK}:{server.port}"
+
+
+def is_here(server: Server, key: str) -> bool:
+    return parse(text(server.call("CLUSTER", "NODES"))).is_here(key)
+
+
+async def process_one(server: Server, name: str) -> None:
+    done = asyncio.Event()
+
+    async def work(*_job: object) -> None:
+        done.set()
+
+    address = Address(LOOPBACK, server.port)
+    async with connect_bullmq(address) as one, connect_bullmq(address) as other:
+        queue = Queue(name, {"connection": one})
+        await queue.add("job", {})
+        worker = Worker(name, work, {"connection": other})
+        await done.wait()
+        await worker.close(force=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", SERVERS)
+def test_each_master_is_checked_with_its_own_slots(tmp_path, program):
+    with clustered(tmp_path, program) as servers:
+        for server in servers:
+            name = next(name for n in range(100) if is_here(server, name := f"{{q{n}}}"))
+            asyncio.run(process_one(server, name))
+            server.call("SET", "cart:42:id", 1)  # another program's, or refused: not here
+            _status, found = not_passed("--write", url(server))
+            assert {check for check, verdict in found.items() if verdict != "n/a"} <= {
+                "slots.served", "server.defects", "access",
+            }  # fmt: skip
+            assert found["slots.served"] == "warn", "no master has a replica"
+            assert PREFIX not in str(server.call("KEYS", "*"))
+
+
+@pytest.mark.tier("embedded")
+def test_missing_hash_tag_matters_only_in_a_cluster(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as servers:
+        server = next(one for one in servers if is_here(one, "bull:mails:meta"))
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+        found = json.loads(sturdis("doctor", "--json", url(server)).stdout)
+        (problem,) = (one for one in found["findings"] if one["severity"] == "critical")
+        assert problem["id"] == "slots.names"
+        assert problem["seen"] == "no hash tag: bull:mails"
+        asked = json.loads(sturdis("advise", "--json", "--seconds", "1", url(server)).stdout)
+        assert asked["load"]["queues"] == 1
+
+
+@pytest.mark.tier("embedded")
+def test_queue_is_probed_on_its_own_node(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as (one, other):
+        name = next(f"{{q{n}}}" for n in range(100) if is_here(one, f"{{q{n}}}"))
+        asyncio.run(process_one(one, name))
+        for server in (one, other):
+            (verdict,) = probe([name], url(server), seconds=1).queues
+            assert verdict.state is State.TAKEN, verdict.why
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_reports_replicas_and_dead_masters(tmp_path):
+    with clustered(tmp_path, EMBEDDED, masters=3, replicas=1) as servers:
+        first, second, third, replica = servers
+        _status, found = not_passed(url(replica))
+        assert "role" not in found, "a replica's address stands for the cluster"
+        checked = json.loads(sturdis("verify", "--json", url(first)).stdout)["checks"]
+        (served,) = (one for one in checked if one["id"] == "slots.served")
+        alone = served["seen"].partition("without a replica: ")[2]
+        assert alone.split(", ") == sorted(
+            (f"{LOOPBACK}:{one.port}" for one in (second, third)), key=alone.index
+        )
+        third.kill()
+        wait_until(lambda: "cluster_state:fail" in str(first.call("CLUSTER", "INFO")), "its loss")
+        _status, found = not_passed("--write", url(first))
+        assert found["slots.served"] == "fail"
+        assert found["bullmq.features"] == "unknown", "the cluster refuses all, whatever it can do"
+
+
+def problems(*words: str) -> tuple[dict, set[tuple[str, str | None]]]:
+    found = json.loads(sturdis("doctor", "--json", *words).stdout)
+    return found, {(one["id"], one["node"]) for one in found["findings"]}
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_reports_fault_of_another_master_with_its_node(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as (named, other):
+        node = f"{LOOPBACK}:{other.port}"
+        queue = next(f"bull:{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
+        other.call("HSET", f"{queue}:meta", "version", "bullmq:6.2.0")
+        for server in (named, other):
+            server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+        named.call("SET", next(f"k{n}" for n in range(100) if is_here(named, f"k{n}")), 1)
+
+        report = json.loads(sturdis("verify", "--json", url(named)).stdout)
+        checked = {one["id"]: one for one in report["checks"]}
+        assert len(checked) == len(report["checks"])
+        assert checked["bullmq.release"]["verdict"] == "warn"
+        assert checked["bullmq.release"]["seen"].startswith(f"{node}: BullMQ 6.2.0")
+        advice = checked["memory.policy"]["do"]
+        assert "leave it" not in advice, "a master without queues is not a cache of its own"
+        assert all(f"--target {url(one)} config set" in advice for one in (named, other))
+        assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
+
+        _found, ids = problems("--target", url(named))
+        assert {("bullmq.release", node), ("slots.served", None)} <= ids
+
+        other.kill()
+        _status, verdicts = not_passed(url(named))
+        assert (verdicts["slots.reached"], verdicts["ping"]) == ("fail", "unknown")
+        found, ids = problems(url(named))
+        assert ("slots.reached", None) in ids
+        assert (found["coverage"]["nodes"], found["coverage"]["nodes_searched"]) == (2, 1)
+        refused = sturdis("doctor", "--free-memory", "--yes", url(named))
+        assert error_code(refused) == "target.cluster"
+
+
+@pytest.mark.tier("embedded")
+def test_every_master_is_fixed(tmp_path):
+    with clustered(tmp_path, EMBEDDED) as (named, other):
+        name = next(f"{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
+        fill_with_completed_jobs(other, name)
+        freed = json.loads(sturdis("doctor", url(named), "--free-memory", "--yes", "--json").stdout)
+        assert [one["jobs"] > 0 for one in freed["nodes"]] == [False, True]
+        assert other.call("ZCARD", f"bull:{name}:completed") == COMPLETED - freed["jobs"]
+
+        other.call("CONFIG", "SET", "appendonly", "no")
+        on = json.loads(sturdis("doctor", url(named), "--append-only", "--yes", "--json").stdout)
+        assert [one["changed"] for one in on["nodes"]] == [False, True]
+        assert other.info("persistence")["aof_enabled"] == "1"
+
+        healed = sturdis("doctor", url(named), "--heal", "--yes")
+        assert healed.stdout.count("nothing to heal") == 2

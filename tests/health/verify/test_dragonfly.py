@@ -1,0 +1,114 @@
+"""What `verify` and `doctor` say of a Dragonfly, by a stand-in that behaves as one."""
+
+import json
+import shutil
+
+import pytest
+
+from sturdis.access.reach.server import at_address
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.model import address
+from tests.support import dragonfly
+from tests.support.running import sturdis, type_line
+from tests.support.verdicts import not_passed
+
+pytestmark = pytest.mark.tier("embedded")
+
+BY_NATURE = {
+    "configuration": "n/a",
+    "memory.overcommit": "n/a",
+    "memory.room": "n/a",
+    "metrics": "n/a",
+    "persistence.appendonly": "fail",
+    "persistence.appendfsync": "n/a",
+    "persistence.disk": "n/a",
+    "persistence.fsync": "n/a",
+    "persistence.lasting": "n/a",
+    "persistence.loaded": "n/a",
+    "persistence.rewrite": "n/a",
+    "persistence.write": "n/a",
+    "server.defects": "warn",
+    "server.version": "warn",
+    "settings.lasting": "n/a",
+}
+"""What is not passed on any Dragonfly that only this machine reaches."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "more"),
+    [
+        (dragonfly.PLAIN, {"bullmq.features": "fail", "bullmq.job": "fail"}),
+        (dragonfly.EMULATED, {}),
+        (dragonfly.UNDECLARED, {}),
+    ],
+)
+def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
+    with dragonfly.standing_in(tmp_path, mode) as url:
+        status, found = not_passed("--write", url)
+    assert status == 1
+    assert found == BY_NATURE | more
+
+
+def test_reports_queues_that_need_a_hash_tag(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url:
+        for name in ("mails", "{sms}"):
+            sturdis("cli", "--target", url, "hset", f"bull:{name}:meta", "version", "bullmq:6.7.0")
+        checked = json.loads(sturdis("verify", "--json", url).stdout)["checks"]
+    (names,) = (one for one in checked if one["id"] == "slots.names")
+    assert names["verdict"] == "fail"
+    assert names["seen"] == "no hash tag: bull:mails"
+
+
+def test_missing_aof_is_the_worst_finding(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url:
+        found = json.loads(sturdis("doctor", "--json", url).stdout)
+    (only,) = found["findings"]
+    assert only["id"] == "persistence.appendonly"
+    assert f"snapshot_cron {dragonfly.CRON}" in only["seen"]
+    advice = " ".join(one["do"] for one in found["findings"])
+    assert "config set" not in advice
+    assert "bgrewriteaof" not in advice
+
+
+@pytest.mark.slow
+def test_advises_a_snapshot_schedule_if_missing(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as link:
+        link.call("CONFIG", "SET", "snapshot_cron", "")
+        link.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
+        (only,) = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
+        assert "or the disk fills" in only["do"]
+        type_line(only["do"].partition("    ")[0])
+        assert link.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
+
+
+def test_advise_works_on_dragonfly(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url:
+        asked = json.loads(sturdis("advise", "--json", "--seconds", "1", url).stdout)
+    unknown = {one["name"] for one in asked["rooms"] if one["times"] is None}
+    assert unknown == {"disk", "restart"}
+
+
+@pytest.mark.slow
+def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
+    with (
+        dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
+        Link(address.parse(url)) as link,
+    ):
+        shutil.rmtree(tmp_path / "data")
+        link.call_all([("SAVE",), ("CONFIG", "SET", "maxmemory", 100_000)])
+        verdicts = not_passed(url)[1]
+        found = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
+        assert backend.info("persistence")["rdb_changes_since_last_save"] == "0"
+    assert (verdicts["memory.used"], verdicts["persistence.snapshots"]) == ("fail", "fail")
+    seen = {one["id"]: one["seen"] for one in found}
+    assert "memory.used" in seen
+    assert "Not a directory" in seen["persistence.snapshots"]
+
+
+def test_emulated_cluster_mode_is_one_server(tmp_path):
+    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(f"{url}/2")) as link:
+        assert at_address(url).kind == "single"
+        assert not Masters(link).is_cluster
+        assert b" db=2 " in link.call("CLIENT", "LIST", "ID", link.call("CLIENT", "ID"))

@@ -1,0 +1,84 @@
+"""What is concluded from the INFO that a real Dragonfly was recorded to send."""
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.advise import room, tuning
+from sturdis.health.advise.workload import Sample, between
+from sturdis.health.verify import checks
+from sturdis.model import replies
+from sturdis.model.report import Verdict
+from sturdis.model.spec import Spec
+from tests.support.dragonfly import recorded
+from tests.support.healthy_facts import HEALTHY
+
+pytestmark = pytest.mark.pure
+
+INFO = replies.parse(recorded("info-emulated"))
+FAILED = replies.parse(recorded("info-persistence-failed"))
+MAXMEMORY = int(INFO["maxmemory"])
+
+
+def facts(**fields):
+    info = INFO | {name: str(value) for name, value in fields.items()}
+    return replace(HEALTHY, info=info, config={"rss_oom_deny_ratio": "1.25"})
+
+
+@pytest.mark.parametrize(
+    ("fields", "check", "verdict"),
+    [
+        ({}, "memory.used", Verdict.PASS),
+        ({"used_memory": MAXMEMORY + 1}, "memory.used", Verdict.FAIL),
+        ({"used_memory_rss": MAXMEMORY * 9 // 10}, "memory.used", Verdict.PASS),
+        ({"used_memory_rss": MAXMEMORY * 13 // 10}, "memory.used", Verdict.FAIL),
+        ({}, "persistence.snapshots", Verdict.PASS),
+        (FAILED, "persistence.snapshots", Verdict.FAIL),
+        (FAILED | {"last_success_save": 1798302023}, "persistence.snapshots", Verdict.PASS),
+        ({}, "clients", Verdict.PASS),
+        ({"connected_clients": 63_999}, "clients", Verdict.FAIL),
+    ],
+)
+def test_judges_dragonfly_facts(fields, check, verdict):
+    found = checks.check(Spec(), facts(**fields)).findings
+    assert [one.verdict for one in found if one.check == check] == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("listening", "verdict", "advises_bind"),
+    [
+        (("127.0.0.1", "::1"), Verdict.PASS, False),
+        (("0.0.0.0",), Verdict.WARN, True),
+        ((), Verdict.WARN, False),
+    ],
+)
+def test_advises_bind_only_when_known_to_be_missing(listening, verdict, advises_bind):
+    machine = replace(HEALTHY.machine, listening=listening)
+    found = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
+    (access,) = (one for one in found.findings if one.check == "access")
+    assert (access.verdict, "--bind" in access.do) == (verdict, advises_bind)
+
+
+def load_of(seconds=1, **later):
+    first = facts(used_cpu_user="10.0", used_cpu_sys="0.0").info
+    return between(
+        Sample(0, first, {}), Sample(seconds, facts(used_cpu_sys="0.0", **later).info, {})
+    )
+
+
+def test_parses_process_cpu_time_with_unpadded_microseconds():
+    load = load_of(used_cpu_user="10.50310", used_cpu_user_main_thread="4.0")
+    assert load.processor == pytest.approx(0.05031)
+
+
+@pytest.mark.parametrize(("cores", "times"), [(0.1, 8), (0.4, None), (1.6, 1)])
+def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
+    load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
+    (found,) = (one for one in room.rooms(facts(), load, 60) if one.name == "processor")
+    assert found.times == pytest.approx(times)
+
+
+def test_blocked_time_is_not_load():
+    waits = "calls=1000,usec=50000000"
+    load = load_of(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
+    assert load.in_scripts == 0
+    assert tuning.tips(Spec(), facts(), load) == ()

@@ -1,0 +1,102 @@
+"""The stand-in for Dragonfly answers as the real one was recorded to."""
+
+import re
+import shutil
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.model import address, replies
+from sturdis.model.replies import ErrorReply, for_people, text
+from tests.support import dragonfly
+from tests.support.dragonfly import recorded, sections
+
+pytestmark = pytest.mark.tier("embedded")
+
+NOT_IMITATED = (
+    "config get snapshot_cron",  # it has one
+    "module list",
+    "info errorstats",
+    "eval return {_VERSION",
+    "xtrim",  # these two depend on what the queue did before
+    "incr",
+)
+
+
+def exchanges(transcript):
+    """Give each command of a session of redis-cli as typed, its words, and what was printed."""
+    for exchange in re.split(r"(?m)^> ", transcript)[1:]:
+        lines = exchange.splitlines()
+        length = 2 if lines[0].startswith(("eval #!", "eval --!")) else 1
+        typed, printed = "\n".join(lines[:length]), "\n".join(lines[length:])
+        script = re.fullmatch(r"eval (.*?) (\d(?: \S+)*)", typed, re.DOTALL)
+        words = ["eval", script[1], *script[2].split()] if script else typed.split()
+        if not typed.startswith(NOT_IMITATED):
+            yield typed, words, printed
+
+
+def plain(printed):
+    """Give a reply without a script's digest, and without what redis-cli adds to SYNC."""
+    printed = re.sub(r"SYNC with master failed: -(.*)\n.*", r"(error) \1", printed)
+    return re.sub(r" \(call to \w+\)| script: (\w+, )?on @user_script.*", "", printed)
+
+
+def test_commands_get_the_recorded_replies_also_with_full_memory(tmp_path):
+    usual, full = recorded("replies").replace("/data", str(tmp_path)).split("-- memory is full\n")
+    with (
+        dragonfly.standing_in(tmp_path, dragonfly.UNDECLARED) as url,
+        Link(address.parse(url)) as link,
+    ):
+        link.call("ZADD", "bull:mails:failed", 1, 1)
+        link.call("HSET", "bull:mails:61", "data", "{}")
+        link.call("LPUSH", "bull:mails:wait", 60, 61)
+        for transcript in (usual, full):
+            asked = [*exchanges(transcript)]
+            got = {typed: plain(for_people(link.call(*words))) for typed, words, _it in asked}
+            assert got == {typed: plain(printed) for typed, _words, printed in asked}
+            link.call("CONFIG", "SET", "maxmemory", 1)
+        assert link.call("INCR", "bull:mails:id") == 1
+        assert link.call("EVAL", "return type(redis.acl_check_cmd)", 0) == b"nil"
+
+
+@pytest.mark.parametrize(
+    ("mode", "file"), [(dragonfly.UNDECLARED, "info-render"), (dragonfly.EMULATED, "info-emulated")]
+)
+def test_info_and_client_list_have_the_recorded_fields(tmp_path, mode, file):
+    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as link:
+        everything, bare = (sections(text(link.call("INFO", *more))) for more in (["all"], []))
+        own = replies.parts(text(link.call("CLIENT", "LIST")).splitlines()[-1], between=" ")
+    real = sections(recorded(file))
+    del real["Commandstats"], everything["Commandstats"]
+    assert {title: [*fields] for title, fields in everything.items()} == {
+        title: [*fields] for title, fields in real.items()
+    }
+    assert everything["Cluster"] == real["Cluster"]
+    assert "Persistence" not in bare
+    assert [*own] == [*replies.parts(recorded("client-list").splitlines()[0], between=" ")]
+    assert own["name"] == own["id"]
+
+
+def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
+    with dragonfly.standing_in(tmp_path / "data") as url, Link(address.parse(url)) as link:
+        shutil.rmtree(tmp_path / "data")
+        assert isinstance(link.call("SAVE"), ErrorReply)
+        got = replies.parse(text(link.call("INFO", "persistence")))
+    real = replies.parse(recorded("info-persistence-failed"))
+    assert [*got] == [*real]
+    for name in ("last_error", "rdb_last_bgsave_status"):
+        assert got[name] == real[name]
+
+
+@pytest.mark.parametrize(
+    ("mode", "allowed"),
+    [
+        (dragonfly.PLAIN, ["{a}:1"]),
+        (dragonfly.EMULATED, ["{a}:1", "{a}:2"]),
+        (dragonfly.UNDECLARED, ["{a}:1", "{a}:2", "b"]),
+    ],
+)
+def test_its_flags_decide_which_keys_a_script_may_use(tmp_path, mode, allowed):
+    look = ("EVAL", "return redis.call('EXISTS', ARGV[1])", 1, "{a}:1")
+    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as link:
+        assert [key for key in ("{a}:1", "{a}:2", "b") if link.call(*look, key) == 0] == allowed

@@ -1,0 +1,85 @@
+"""`verify` and `doctor` find the environment deployed from Git; a stand-in is the API server."""
+
+import copy
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from sturdis.access.kubernetes.owners import TRACKING_ID
+from sturdis.health.verify.environment import closest
+from sturdis.model.render import objects
+from sturdis.model.spec.load import load_spec_file
+from tests.support.api_server import holding
+from tests.support.http_servers import answering
+
+ALIKE = "environments: {stage: {}, prod: {}}\n"
+
+
+CONNECTING = """
+from sturdis.model.commands import Commands
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import ClusterRequest
+from sturdis.health.verify.environment import connect_as_deployed
+for typed in (None, "stage"):
+    request = ClusterRequest("there", commands=Commands(environment=typed))
+    with connect_as_deployed(request, load_spec(None, typed)) as (cluster, spec):
+        print(cluster.commands.environment, spec.storage.size)
+"""
+
+
+def deployed(folder, text, environment):
+    """Give a spec file, and the StatefulSet of one of its environments."""
+    path = folder / "sturdis.yaml"
+    path.write_text(f"access: {{passwordSecret: auth}}\n{text}")
+    file = load_spec_file(path)
+    wanted = objects.place(file.deployment(environment).spec).wanted
+    (live,) = (copy.deepcopy(one) for one in wanted if one["kind"] == "StatefulSet")
+    live["spec"]["replicas"] = 0  # drift that is no matter of the environment
+    return file, live
+
+
+@pytest.mark.parametrize(
+    ("text", "environment"), [("", "prod"), ("", "stage"), ("", None), (ALIKE, "prod")]
+)
+def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path):
+    assert closest(*deployed(tmp_path, text, environment)) == environment
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("annotations", "found"), [({TRACKING_ID: "redis:apps"}, "prod 20Gi"), ({}, "None 10Gi")]
+)
+def test_environment_is_inferred_only_under_gitops_and_if_not_given(annotations, found, tmp_path):
+    _file, live = deployed(tmp_path, "", "prod")
+    live["metadata"].setdefault("annotations", {}).update(annotations)
+    with answering("application/json", json.dumps(live).encode()) as server:
+        (tmp_path / "config").write_text(
+            f'clusters: [{{name: there, cluster: {{server: "{server}"}}}}]\n'
+            "users: [{name: nobody, user: {}}]\n"
+            "contexts: [{name: there, context: {cluster: there, user: nobody}}]\n"
+        )
+        environ = os.environ | {"KUBECONFIG": str(tmp_path / "config")}
+        printed = subprocess.check_output(
+            [sys.executable, "-c", CONNECTING], cwd=tmp_path, env=environ, text=True
+        )
+    assert printed.splitlines() == [found, "stage 5Gi"]
+
+
+@pytest.mark.slow
+def test_doctor_advises_commands_for_the_deployed_environment(tmp_path):
+    _file, live = deployed(tmp_path, "", "prod")
+    live["metadata"].setdefault("annotations", {})[TRACKING_ID] = "redis:apps"
+    live["spec"]["replicas"] = 1
+    with holding([live], tmp_path) as kubeconfig:
+        done = subprocess.run(
+            [sys.executable, "-m", "sturdis", "doctor", "--context", "there", "--json"],
+            cwd=tmp_path, env=os.environ | {"KUBECONFIG": str(kubeconfig)},
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+    assert done.returncode == 1, done.stdout + done.stderr
+    (found,) = json.loads(done.stdout)["findings"]
+    assert found["id"] == "pod.waiting"
+    assert "--env prod" in found["do"]

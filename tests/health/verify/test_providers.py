@@ -1,0 +1,311 @@
+"""Every provider of the table, against a stand-in. No provider's host is resolved or contacted."""
+
+import json
+import os
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from sturdis.access.redis import fallbacks
+from sturdis.access.redis.client import Link
+from sturdis.cli.shared import cost
+from sturdis.data.restore import live
+from sturdis.errors import TargetError
+from sturdis.health.doctor.run import doctor
+from sturdis.health.verify import checks
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.health.verify.run import verify
+from sturdis.model import providers
+from sturdis.model.address import Address, Tls
+from sturdis.model.report import Severity, Verdict
+from sturdis.model.spec import Spec
+from tests.documents import ROOT
+from tests.support.providers import NO_QUOTA, refusing, standing_in
+from tests.support.running import error_code, sturdis
+from tests.support.servers import LOOPBACK, start_server
+
+HOSTS = {
+    "elasticache-serverless": "jobs-ab12cd.serverless.use1.cache.amazonaws.com",
+    "elasticache": "master.jobs.ab12cd.use1.cache.amazonaws.com",
+    "memorydb": "clustercfg.jobs.ab12cd.memorydb.us-east-1.amazonaws.com",
+    "azure-cache": "jobs.redis.cache.windows.net",
+    "azure-managed": "jobs.westeurope.redis.azure.net",
+    "redis-cloud": "redis-12345.c1.us-east-1-2.ec2.redns.redis-cloud.com",
+    "upstash": "Example-12345.upstash.io.",
+    "render": "red-abcdefghij0123456789",
+    "railway": "redis.railway.internal",
+    "aiven": "jobs-project.a.aivencloud.com",
+    "digitalocean": "jobs-do-user-1-0.b.db.ondigitalocean.com",
+}
+
+with_server = pytest.mark.tier("embedded")
+
+
+@pytest.mark.pure
+def test_a_provider_is_recognised_by_its_host_names():
+    assert {key: providers.of_host(host).key for key, host in HOSTS.items()} == {
+        one.key: one.key for one in providers.PROVIDERS if one.hosts
+    }
+    for host in ("redis", "red-cache", "upstash.io.example.org", "notupstash.io", "10.0.0.3"):
+        assert providers.of_host(host) is None
+    tunnel = Address(LOOPBACK, tls=Tls(server_name=HOSTS["memorydb"]))
+    assert providers.of(tunnel).key == "memorydb"
+
+
+@pytest.mark.pure
+def test_a_provider_is_recognised_by_info_unless_more_is_known():
+    here, info = Address(LOOPBACK), {"os": "Amazon ElastiCache"}
+    assert providers.of(here, info).key == "elasticache"
+    assert providers.of(here, {"upstash_version": "1.13.3"}).key == "upstash"
+    assert providers.of(here, {"os": "Linux 6.1.0-amzn2023 x86_64"}) is None
+    assert providers.of(Address(HOSTS["elasticache-serverless"]), info).bills_commands
+    assert providers.of(replace(here, provider="heroku"), info).key == "heroku"
+
+
+@pytest.mark.pure
+def test_the_manual_has_a_row_for_each_provider():
+    rows = re.findall(r"(?m)^\| (.+?) \(`([a-z-]+)`\) \|", (ROOT / "docs/managed.md").read_text())
+    assert rows == [(one.name, one.key) for one in providers.PROVIDERS]
+
+
+def add_jobs(server, queue, completed, waiting=0):
+    """Write a queue as BullMQ keeps it; its jobs were completed an hour ago."""
+    key, then = f"bull:{queue}:", round(1000 * time.time()) - 3_600_000
+    commands = [
+        ("HSET", f"{key}meta", "version", "bullmq:6.7.0"),
+        ("SET", f"{key}id", completed + waiting),
+    ]
+    for job in range(1, completed + waiting + 1):
+        fields = ("name", "send", "data", json.dumps({"text": "x" * 500}), "opts", "{}")
+        commands.append(("HSET", f"{key}{job}", *fields, "timestamp", then))
+        if job <= completed:
+            commands.append(("HSET", f"{key}{job}", "processedOn", then, "finishedOn", then))
+            commands.append(("ZADD", f"{key}completed", then, job))
+        else:
+            commands.append(("LPUSH", f"{key}wait", job))
+    server.call_all(commands)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    settings = ("--maxmemory", "100mb", "--appendonly", "yes")
+    with start_server(tmp_path_factory.mktemp("providers"), *settings) as server:
+        add_jobs(server, "mails", completed=5)
+        yield server
+
+
+def observed(proxy, key, *, writes=False):
+    address = Address(LOOPBACK, proxy.server_address[1], provider=key)
+    facts = RedisTarget(address, read_only=not writes, has_spec=False).observe()
+    return {one.check: one for one in checks.check(Spec(), facts).findings}
+
+
+def of(key):
+    return os.environ | {providers.VARIABLE: key}
+
+
+UNSEEN = {
+    "elasticache-serverless": {"clients", "memory.policy", "memory.used", "keys.expiry"},
+    **{
+        key: {"persistence.appendfsync"}
+        for key in (
+            "azure-cache",
+            "azure-managed",
+            "redis-cloud",
+            "heroku",
+            "render",
+            "memorystore-valkey",
+        )
+    },
+}
+
+
+@pytest.mark.slow
+@with_server
+@pytest.mark.parametrize("key", providers.BY_KEY)
+def test_a_well_configured_server_fails_no_check(server, key):
+    with standing_in(key, server.port) as proxy:
+        found = observed(proxy, key, writes=True)
+    assert not [one for one in found.values() if one.verdict is Verdict.FAIL]
+    unknown = {check for check, one in found.items() if one.verdict is Verdict.UNKNOWN}
+    assert unknown == UNSEEN.get(key, set())
+    for check in ("bullmq.features", "bullmq.job", "bullmq.retention", "bullmq.events"):
+        assert found[check].verdict is Verdict.PASS
+    assert not [check for check in unknown if "cli info" in found[check].do]
+    assert not server.call("KEYS", "*sturdis*")
+
+
+@with_server
+def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
+    with standing_in("upstash", server.port) as proxy:
+        report = verify(proxy.url)
+    found = {finding.check: finding for finding in report.findings}
+    assert report.exit_status == 0
+    assert not [finding for finding in report.findings if "cli info" in finding.do]
+    for check in ("role", "replicas"):
+        assert found[check].verdict is Verdict.NOT_APPLICABLE
+        assert found[check].seen == "Upstash does not report role"
+    assert found["clients"].verdict is Verdict.PASS
+    assert found["clients"].seen.endswith("the provider does not report rejected connections")
+
+
+@with_server
+def test_fields_that_upstash_usually_omits_are_used_if_present(server):
+    with standing_in("upstash", server.port) as proxy:
+        proxy.info |= {"rejected_connections": "3"}
+        clients = observed(proxy, "upstash")["clients"]
+    assert clients.verdict is Verdict.WARN
+    assert clients.seen.endswith("3 were rejected")
+
+
+@pytest.mark.slow
+@with_server
+def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
+    def examined(key):
+        with standing_in(key, server.port) as proxy:
+            # The other four runs on this server look like clients that reconnect.
+            accepted = ("--ignore", "unseen.*", "--ignore", "clients.churn")
+            answer = sturdis("doctor", proxy.url, *accepted, env=of(key))
+        return answer.returncode and answer.stdout
+
+    keys = ("elasticache-serverless", "elasticache", "memorystore", "upstash", "heroku")
+    with ThreadPoolExecutor(len(keys)) as pool:
+        assert [*pool.map(examined, keys)] == [0] * len(keys)
+
+
+@pytest.mark.slow
+@with_server
+@pytest.mark.parametrize("key", [one.key for one in providers.PROVIDERS if not one.is_container])
+def test_advice_fits_the_provider(server, key):
+    provider = providers.BY_KEY[key]
+    with standing_in(key, server.port) as proxy:
+        proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
+        proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
+        found = observed(proxy, key)
+    assert provider.no_eviction in found["memory.policy"].do.split("\n")
+    assert found["clients"].verdict is Verdict.FAIL
+    durability = found["persistence.appendonly"]
+    if provider.persistence == "built in":
+        assert durability.verdict is Verdict.NOT_APPLICABLE
+    else:
+        assert durability.verdict is Verdict.FAIL
+        assert provider.more_durable in durability.do.split("\n")
+    advice = "\n".join(one.do for one in found.values())
+    for words in ("redis.conf", "appendonly yes", *(f"cli {one}" for one in provider.refuses)):
+        assert words not in advice
+
+
+@with_server
+def test_provider_container_keeps_settings_in_its_start_command(tmp_path):
+    evicting = ("--maxmemory-policy", "volatile-lru")
+    with start_server(tmp_path, *evicting) as own, standing_in("railway", own.port) as proxy:
+        do = observed(proxy, "railway")["memory.policy"].do
+    assert "config set maxmemory-policy noeviction" in do
+    assert "`--maxmemory-policy noeviction` in the start command of the Railway service" in do
+
+
+@with_server
+def test_elasticache_is_recognised_through_a_tunnel_and_keeps_its_release(server):
+    with standing_in("elasticache", server.port) as proxy:
+        report = verify(proxy.url)
+    version = next(one for one in report.findings if one.check == "server.version")
+    assert version.seen.startswith("ElastiCache reports redis 7.1.0")
+    assert report.exit_status == 0
+
+
+@with_server
+@pytest.mark.parametrize("left", [("ping", "info", "hello"), ()], ids=["but INFO", "all"])
+def test_a_used_up_quota_is_a_critical_finding(server, left):
+    with refusing(server.port) as proxy:
+        proxy.answers_only = left
+        url = proxy.url if left else proxy.url.replace("//", "//:secret@")  # AUTH is refused too
+        (found,) = doctor(url).found
+        (check,) = verify(url).findings
+        listed = sturdis("queues", url)
+    assert (found.id, found.severity, found.seen) == ("quota", Severity.CRITICAL, NO_QUOTA)
+    assert (check.check, check.verdict) == ("quota", Verdict.FAIL)
+    assert error_code(listed) == "target.quota"
+
+
+@with_server
+@pytest.mark.parametrize(("stored", "verdict"), [("90", Verdict.WARN), ("100", Verdict.FAIL)])
+def test_the_quota_of_storage_is_judged(server, stored, verdict):
+    with standing_in("upstash", server.port) as proxy:
+        proxy.info |= {"total_data_size": stored, "max_data_size": "100"}
+        assert observed(proxy, "upstash")["quota"].verdict is verdict
+
+
+@pytest.mark.slow
+@with_server
+def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
+    with start_server(tmp_path / "data") as own, standing_in("upstash", own.port) as proxy:
+        add_jobs(own, "mails", completed=600, waiting=600)
+        sent = {}
+        for verb in ("verify", "doctor", "queues", "queues check", "queues export", "queues clean"):
+            proxy.commands.clear()
+            words = {"queues export": ("-o", "jobs"), "queues clean": ("--keep", "1m", "--yes")}
+            answer = sturdis(*verb.split(), proxy.url, *words.get(verb, ()), cwd=tmp_path)
+            (said,) = re.findall(r"cost +Upstash .* about ([\d,]+), plus", answer.stderr)
+            sent[verb] = len(proxy.commands)
+            assert sent[verb] <= int(said.replace(",", "")) + cost.COSTS[verb].per_queue, verb
+        add_jobs(own, "mails", completed=600)
+        proxy.info, proxy.commands = {}, []
+        assert "cost" not in sturdis("verify", proxy.url).stderr
+        assert len(proxy.commands) > 2 * sent["verify"]
+
+
+@pytest.mark.slow
+@with_server
+def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
+    with (
+        start_server(tmp_path / "old") as old,
+        start_server(tmp_path / "new") as new,
+        refusing(old.port, "memory", "client", "config", "replicaof") as proxy,
+        refusing(new.port, "memory", "client", "config", "replicaof") as other,
+    ):
+        proxy.wants_keys = other.wants_keys = True
+        add_jobs(old, "mails", completed=5, waiting=3)
+        for words in (
+            "queues", "queues show mails", "queues memory", "queues check", "queues repair --yes",
+            "queues find mails", "queues export -o jobs", "queues pause mails",
+            "queues resume mails", "queues remove mails 8 --yes", "queues restore jobs --yes",
+            "queues clean --keep 1m --yes", "connect", "advise --seconds 1",
+        ):  # fmt: skip
+            answer = sturdis(*words.split(), "--target", proxy.url, cwd=tmp_path)
+            assert answer.returncode == 0, f"{words}\n{answer.stdout}{answer.stderr}"
+        assert old.call("ZCARD", "bull:mails:completed") == 0
+        moved = sturdis("migrate", "--from", proxy.url, "--to", other.url, "--copy", "--yes")
+        assert moved.returncode == 0, moved.stdout + moved.stderr
+        assert new.call("LLEN", "bull:mails:wait") == 3
+
+
+@with_server
+def test_restore_counts_clients_without_client_list(tmp_path):
+    with start_server(tmp_path) as own, refusing(own.port, "client") as proxy:
+        address = Address(LOOPBACK, proxy.server_address[1])
+        with Link(address) as link:
+            live.require_unused(link, address)
+            with Link(address), pytest.raises(TargetError) as refusal:
+                live.require_unused(link, address)
+    assert refusal.value.code == "target.in_use"
+
+
+@with_server
+def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
+    with start_server(tmp_path) as own, refusing(own.port, "memory") as proxy:
+        values = [f"{number:0500}" for number in range(200)]
+        own.call("SET", "string", "".join(values))
+        for value in values:
+            own.call_all([
+                ("HSET", "hash", value[-3:], value), ("RPUSH", "list", value),
+                ("SADD", "set", value), ("ZADD", "zset", 0, value),
+                ("XADD", "stream", "*", "event", value),
+            ])  # fmt: skip
+        keys = ["string", "hash", "missing", "list", "set", "zset", "stream"]
+        with Link(Address(LOOPBACK, proxy.server_address[1])) as link:
+            estimated = fallbacks.key_sizes(link, keys)
+        with Link(Address(LOOPBACK, own.port)) as link:
+            assert estimated == pytest.approx(fallbacks.key_sizes(link, keys, 0), rel=0.35)

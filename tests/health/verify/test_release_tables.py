@@ -1,0 +1,134 @@
+"""The release tables as `verify` applies them: no pass without knowledge, and advice that ends."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.model import servers
+from sturdis.model.precautions import SO_SAVE
+from sturdis.model.report import Verdict
+from sturdis.model.servers import Release
+from sturdis.model.spec import IMAGES
+from tests import matrix
+from tests.support.healthy_facts import HEALTHY, INFO, finding
+
+pytestmark = pytest.mark.pure
+
+RELEASES = [
+    Release(product, (major, minor, patch))
+    for product, first in (("redis", 5), ("valkey", 7))
+    for major in range(first, 11)
+    for minor in range(13)
+    for patch in range(26)
+    if patch == 0 or Release(product, (major, minor, 0)).known
+]
+
+
+def judged(release):
+    """Return the findings on the release of a server that Sturdis starts."""
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    info[f"{release.product}_version"] = servers.dotted(release.version)
+    facts = replace(HEALTHY, info=info)
+    return finding(facts, "server.version"), finding(facts, "server.defects")
+
+
+def advised(release):
+    """Return every release that the findings tell the user to run."""
+    advice = " ".join(found.do for found in judged(release) if found.verdict is not Verdict.PASS)
+    return {servers.release_of(*named) for named in re.findall(r"run (\w+) ([\d.]+)", advice)}
+
+
+def test_the_tested_releases_are_exactly_those_of_the_matrix():
+    tested = {(product, line) for product, lines in servers.TESTED.items() for line in lines}
+    assert tested == {(row.product, row.release) for row in matrix.ALL_ROWS}
+
+
+def test_the_tables_name_only_known_lines():
+    named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
+    named += [(product, one[:2]) for product, all_ in servers.RECOMMENDED.items() for one in all_]
+    named += [(product, line) for product, lines in servers.TESTED.items() for line in lines]
+    assert all(Release(product, (*line, 0)).known for product, line in named)
+
+
+@pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
+def test_an_older_line_outside_the_tables_is_unknown(release):
+    version, defects = judged(servers.release_of(*release.split()))
+    assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
+
+
+@pytest.mark.parametrize("release", ["redis 8.12.0", "redis 99.0.1", "valkey 9.2.0"])
+def test_a_version_newer_than_the_tables_passes_and_says_so(release):
+    version, defects = judged(servers.parse_release(release))
+    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert version.do == defects.do == ""
+    assert defects.seen.startswith(f"{release} is newer than the list of known bugs")
+
+
+def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
+    _version, of_redis = judged(servers.parse_release("redis 99.0.0"))
+    _version, of_valkey = judged(servers.parse_release("valkey 99.0.0"))
+    assert "cuts a transaction short" in of_redis.seen
+    assert "cuts a transaction short" not in of_valkey.seen
+
+
+@pytest.mark.slow
+def test_advises_a_single_compatible_upgrade():
+    for release in RELEASES:
+        upgrades = advised(release)
+        assert len(upgrades) <= 1, release
+        assert upgrades or not servers.vulnerabilities(release), release
+        for upgrade in upgrades:
+            assert servers.can_read(upgrade, release), release
+            assert not advised(upgrade), release
+
+
+def test_every_recommended_release_that_sturdis_can_start_passes():
+    for product, versions in servers.RECOMMENDED.items():
+        for release in (Release(product, version) for version in versions):
+            verdicts = {found.verdict for found in judged(release)}
+            assert verdicts == {Verdict.PASS} or release.too_old, release
+
+
+@pytest.mark.parametrize("image", IMAGES.values())
+def test_default_image_passes_and_is_labelled_tested_correctly(image):
+    release = servers.server_of(image).release
+    version, defects = judged(release)
+    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert ("is not tested with it" in version.seen) == (not release.tested)
+
+
+@pytest.mark.parametrize(
+    ("fields", "guarded", "harm"),
+    [
+        ({"redis_version": "7.0.15"}, True, "lets clients run code"),
+        ({"redis_version": "7.0.15"}, False, "lets clients run code, and another can lose jobs"),
+        ({"valkey_version": "8.1.10"}, False, "can lose jobs"),
+        ({"dragonfly_version": "df-v1.30.0"}, False, "breaks QueueEvents"),
+    ],
+)
+def test_defect_headline_matches_its_evidence(fields, guarded, harm):
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    defects = finding(replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects")
+    assert defects.verdict is Verdict.WARN
+    assert defects.problem == f"a known defect of this release {harm}"
+
+
+@pytest.mark.parametrize(
+    ("version", "cure", "guarded_release"),
+    [
+        ("6.2.24", "run valkey 9.1.5 ", "redis 7.2.16"),
+        ("7.0.15", "run valkey 9.1.5 ", "redis 7.2.16"),
+        ("7.4.0", "use the Compose file ", "redis 7.4.11"),
+        ("8.2.11", "use the Compose file ", "redis 8.2.11"),
+    ],
+)
+def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, guarded_release):
+    info = {name: value for name, value in INFO.items() if name != "valkey_version"}
+    facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
+    first, export, _bring_back, restore = finding(facts, "server.defects").do.split("\n")
+    assert first.startswith(cure)
+    assert f"`sturdis render` with {guarded_release}" in first
+    assert first.endswith(SO_SAVE)
+    assert export.startswith("sturdis queues export")
+    assert restore.startswith("sturdis queues restore")

@@ -1,0 +1,139 @@
+"""`verify --restart`: a real server ends, is started again, and has what was written."""
+
+import contextlib
+import json
+import os
+import pty
+import subprocess
+
+import pytest
+
+from sturdis.health.verify.redis_target import RedisTarget
+from sturdis.health.verify.restart import restart_server
+from sturdis.model.address import Address
+from sturdis.model.facts import Refused, Restarted, Unseen
+from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
+from tests.support.servers import LOOPBACK, PATIENCE, start_server
+
+CHECK = "persistence.restart"
+
+
+def finding(answer: subprocess.CompletedProcess[str]) -> dict[str, str]:
+    found: dict[str, str]
+    (found,) = (one for one in json.loads(answer.stdout)["checks"] if one["id"] == CHECK)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+def test_up_keeps_data_across_a_restart(server):
+    with running("--ephemeral", "--server", server) as up:
+        up.cli("set", "mine", "1")
+        before = up.info("server")["run_id"]
+        answer = sturdis("verify", "--restart", "--yes", "--json")
+        assert answer.returncode == 0
+        assert finding(answer)["verdict"] == "pass"
+        assert "down for" in finding(answer)["seen"]
+        assert "SHUTDOWN" in answer.stderr, "the plan"
+        assert up.info("server")["run_id"] != before
+        assert (up.cli("keys", "*"), up.cli("get", "mine")) == ("mine", "1")
+
+
+@pytest.mark.tier("embedded")
+def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
+    with running("--data", str(tmp_path / "data"), "--server", "embedded") as up:
+        for number in range(20):
+            up.cli("set", f"key{number}", "value")
+        (increment,) = (tmp_path / "data/appendonlydir").glob("*.incr.aof")
+        with increment.open("r+b") as file:
+            file.seek(100)
+            file.write(b"XXXXXXXX")
+        assert sturdis("verify", up.url, "--restart", "--yes").returncode == 0
+        assert up.cli("dbsize") == "20"
+
+
+@pytest.mark.tier("embedded")
+def test_restart_requires_confirmation():
+    with running("--ephemeral", "--server", "embedded") as up:
+        before = up.info("server")["run_id"]
+        answer = sturdis("verify", "--restart")
+        assert (answer.returncode, answer.stdout) == (2, "")
+        told = answer.stderr[answer.stderr.index("error[") :]
+        assert error_code(subprocess.CompletedProcess([], 2, "", told)) == "usage.not_agreed"
+        assert up.info("server")["run_id"] == before
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize(("says", "status", "restarted"), [("y", 0, True), ("n", 2, False)])
+def test_prompts_on_a_terminal(says, status, restarted):
+    with running("--ephemeral", "--server", "embedded") as up:
+        before = up.info("server")["run_id"]
+        leader, follower = pty.openpty()
+        process = subprocess.Popen(
+            [*STURDIS, "verify", "--restart"],
+            stdin=follower, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        os.close(follower)
+        os.write(leader, f"{says}\n".encode())
+        _printed, asked = process.communicate()
+        os.close(leader)
+        assert process.returncode == status
+        assert "Restart it?" in asked
+        assert (up.info("server")["run_id"] != before) == restarted
+
+
+@pytest.mark.tier("embedded")
+def test_refuses_restart_that_would_lose_data():
+    with running("--ephemeral", "--server", "embedded") as up:
+        before = up.info("server")["run_id"]
+        up.cli("config", "set", "appendonly", "no")
+        answer = sturdis("verify", "--restart", "--yes", "--json")
+        assert answer.returncode == 1
+        assert finding(answer)["verdict"] == "unknown"
+        assert "persistence.appendonly" in finding(answer)["seen"]
+        assert up.info("server")["run_id"] == before
+
+
+@pytest.mark.tier("embedded")
+def test_unsupervised_server_is_not_restarted(tmp_path):
+    with start_server(tmp_path, "--appendonly", "yes") as server:
+        answer = sturdis("verify", "--restart", "--json", f"redis://127.0.0.1:{server.port}")
+        assert finding(answer)["verdict"] == "n/a"
+        assert "SHUTDOWN" not in answer.stderr
+        assert server.process.poll() is None
+
+
+@pytest.mark.tier("embedded")
+def test_detects_empty_restart_by_the_lost_marker(tmp_path):
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(start_server(tmp_path / "one", "--appendonly", "yes"))
+
+        def swap() -> None:
+            first.kill()
+            stack.enter_context(start_server(tmp_path / "two", port=first.port))
+
+        seen = restart_server(Address(LOOPBACK, first.port), swap, PATIENCE)
+    assert isinstance(seen, Restarted)
+    assert seen.read is None
+    assert seen.written
+
+
+@pytest.mark.tier("embedded")
+def test_reports_server_that_does_not_return(tmp_path):
+    with start_server(tmp_path) as server:
+        seen = restart_server(Address(LOOPBACK, server.port), server.kill, 0.2)
+    assert isinstance(seen, Refused)
+    assert "did not come back" in seen.reason
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", SERVERS)
+@pytest.mark.parametrize("rule", ["-shutdown", "-set", "-info"])
+def test_denied_restart_leaves_the_server_running_and_clean(tmp_path, program, rule):
+    with start_server(tmp_path, server=program) as server:
+        server.call("ACL", "SETUSER", "looker", "on", "nopass", "~*", "&*", "+@all", rule)
+        user = Address(LOOPBACK, server.port, username="looker", password="any")
+        assert isinstance(RedisTarget(user).restart(), Unseen)
+        assert server.process.poll() is None
+        assert server.call("DBSIZE") == 0

@@ -1,0 +1,90 @@
+import json
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from sturdis.model.address import Address
+from sturdis.model.replies import number, parts
+from tests.support.running import sturdis
+from tests.support.sentinels import Deployment, deployment
+from tests.support.servers import wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    with deployment(
+        tmp_path_factory.mktemp("sentinel") / "data", "--server", "embedded"
+    ) as running:
+        yield running
+
+
+def findings(deployed: Deployment, verb: str, at: str) -> dict[str, dict[str, str]]:
+    """Return what a verb finds about the sentinels, by check."""
+    env = {**deployed.environ, "REDISCLI_AUTH": deployed.password}
+    answer = json.loads(sturdis(verb, "--json", at, env=env).stdout)
+    listed = answer["checks" if verb == "verify" else "findings"]
+    return {one["id"]: one for one in listed if one["id"].startswith("sentinel.")}
+
+
+@contextmanager
+def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
+    pid = number(deployed.info("server", deployed.with_password(at)), "process_id")
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_healthy_deployment_passes_at_any_member_address(deployed):
+    sentinel = str(deployed.sentinels.addresses[1])
+    for at in (deployed.up.url, sentinel):
+        found = findings(deployed, "verify", at)
+        assert {one["verdict"] for one in found.values()} == {"pass"}
+        assert len(found) == 4
+        assert f"127.0.0.1:{deployed.master.port}" in found["sentinel.master"]["seen"]
+    assert findings(deployed, "doctor", sentinel) == {}
+
+
+@pytest.mark.slow
+def test_reports_disconnected_sentinel(deployed):
+    lost = deployed.sentinels.addresses[0]
+    with frozen(deployed, lost):
+        for verb in ("verify", "doctor"):
+            found = findings(deployed, verb, deployed.up.url)
+            assert "2 of 3" in found["sentinel.quorum"]["seen"]
+            assert str(lost) in found["sentinel.quorum"]["seen"]
+
+
+@pytest.mark.slow
+def test_isolated_sentinels_fail(deployed):
+    first, second, last = deployed.sentinels.addresses
+    with frozen(deployed, first), frozen(deployed, second):
+        at = str(last)
+        wait_until(
+            lambda: findings(deployed, "verify", at)["sentinel.quorum"]["verdict"] == "fail",
+            "the last sentinel misses the others",
+        )
+        assert "0 of 3" in findings(deployed, "doctor", at)["sentinel.quorum"]["seen"]
+
+
+@pytest.mark.slow
+def test_reports_replica_that_is_down(deployed):
+    slave = parts(deployed.info("replication")["slave0"])
+    replica = Address(slave["ip"], int(slave["port"]))
+    with frozen(deployed, replica):
+        wait_until(
+            lambda: (
+                findings(deployed, "verify", deployed.up.url)["sentinel.replicas"]["verdict"]
+                == "warn"
+            ),
+            "sentinels miss the replica",
+        )
+        found = findings(deployed, "doctor", deployed.up.url)["sentinel.replicas"]
+        assert str(replica) in found["seen"]

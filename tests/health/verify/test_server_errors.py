@@ -1,0 +1,306 @@
+"""Each error of a real server gets one finding, whose advice, typed as printed, lets jobs flow."""
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import pytest
+from bullmq import Worker
+
+from sturdis.access.local import ports
+from sturdis.access.redis.client import Link
+from sturdis.errors import AccessError, SturdisError
+from sturdis.health.doctor import run
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.model.address import Address
+from sturdis.model.replies import text
+from sturdis.model.report import Severity
+from tests.support.examining import SETTINGS, add, examined, ids, told
+from tests.support.faults import url_of
+from tests.support.running import sturdis, type_line
+from tests.support.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
+
+pytestmark = pytest.mark.tier("embedded")
+
+JOBS = 20
+
+OF_THE_SETUP = {"workers.none", "clients.churn"}
+"""No worker runs until the jobs are counted, and the failing clients here keep reconnecting."""
+
+
+@pytest.fixture
+def server(tmp_path) -> Iterator[Server]:
+    with start_server(tmp_path / "data", *SETTINGS, "--lua-time-limit", "50") as started:
+        asyncio.run(add(url_of(started), JOBS))
+        yield started
+
+
+def only_critical(found: Diagnoses) -> Diagnosis:
+    (one,) = (
+        one
+        for one in found.found
+        if one.severity is Severity.CRITICAL and one.id not in OF_THE_SETUP
+    )
+    return one
+
+
+def type_command(advice: str, words: str) -> str:
+    """Type the command of the advice that has these words."""
+    (command,) = (
+        found for found in re.findall(r"sturdis .*?(?=    |\n|$)", advice) if words in found
+    )
+    return type_line(command)
+
+
+def assert_jobs_flow(url: str) -> None:
+    """One more job is accepted, and it and all earlier ones run exactly once."""
+
+    async def work() -> list[int]:
+        ran: list[int] = []
+        done = asyncio.Event()
+
+        async def process(job, _token):
+            ran.append(int(job.id))
+            if int(job.id) > JOBS:
+                done.set()
+
+        await add(url, 1)
+        worker = Worker("mails", process, {"connection": url})
+        await asyncio.wait_for(done.wait(), PATIENCE)
+        await worker.close(force=True)
+        return ran
+
+    assert asyncio.run(work())[:-1] == [*range(1, JOBS + 1)]
+
+
+@contextlib.contextmanager
+def repeating(action: Callable[[], object]) -> Iterator[None]:
+    """Act as a client that keeps trying; it has tried three times when the block begins."""
+    ended = threading.Event()
+
+    def attempt() -> None:
+        with contextlib.suppress(SturdisError):
+            action()
+
+    def keep_trying() -> None:
+        while not ended.wait(0.1):
+            attempt()
+
+    for _ in range(3):
+        attempt()
+    thread = threading.Thread(target=keep_trying)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def busy(server: Server, script: str) -> Iterator[None]:
+    with Link(Address(LOOPBACK, server.port)) as link:
+        link.send(("EVAL", f"{script} while true do end", 0))
+        wait_until(lambda: text(server.call("PING")).startswith("BUSY"), "BUSY")
+        yield
+
+
+@pytest.mark.slow
+def test_a_script_that_only_reads_is_killed(server):
+    with busy(server, ""):
+        found = examined(server)
+        shown = sturdis("verify", url_of(server), "--write").stdout
+        assert (len(found.found), found.unseen) == (1, ())
+        assert re.findall(r"(?m)^\w+\[(.*)\]", shown) == ["ping"]
+        type_command(only_critical(found).do, "script kill")
+    wait_until(lambda: server.call("PING") == b"PONG", "PONG")
+    assert_jobs_flow(url_of(server))
+
+
+@pytest.mark.slow
+def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
+    with busy(server, "redis.call('del', 'bull:mails:wait')"):
+        do = only_critical(examined(server)).do
+        with pytest.raises(subprocess.CalledProcessError) as refused:
+            type_command(do, "script kill")
+        assert "UNKILLABLE" in refused.value.stdout
+        assert "without an append-only file also ALL JOBS" in do
+        type_command(do, "shutdown nosave")
+        server.process.wait()
+    with start_server(tmp_path / "data", *SETTINGS) as again:
+        assert_jobs_flow(url_of(again))
+
+
+def fail_snapshot(server: Server) -> None:
+    server.call("CONFIG", "SET", "save", "3600 1")
+    server.call("BGSAVE")
+    wait_until(lambda: text(server.call("PING")).startswith("MISCONF"), "MISCONF")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cure", [" bgsave", "stop-writes-on-bgsave-error"])
+def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
+    in_the_way = tmp_path / "data/dump.rdb"
+    in_the_way.mkdir()
+    fail_snapshot(server)
+    with repeating(lambda: server.call("SET", "a", "b")):
+        found = only_critical(examined(server))
+    assert found.what == "writes are refused: the last snapshot failed"
+    assert str(tmp_path / "data") in found.seen
+    assert "MISCONF errors within" in found.seen
+    if cure == " bgsave":
+        in_the_way.rmdir()
+    type_command(found.do, cure)
+    wait_until(lambda: server.call("PING") == b"PONG", "PONG")
+    assert_jobs_flow(url_of(server))
+
+
+@pytest.mark.slow
+def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
+    with (
+        start_server(tmp_path / "old", "--maxmemory", "200mb") as old,
+        start_server(tmp_path / "new", *SETTINGS) as new,
+    ):
+        asyncio.run(add(url_of(old), JOBS))
+        shutil.rmtree(tmp_path / "old")
+        fail_snapshot(old)
+        found = only_critical(examined(old))
+        assert "no longer exists" in found.seen
+        type_command(found.do, "stop-writes")
+        type_command(found.do.replace("ADDRESS", f"{url_of(new)} --yes"), "migrate")
+        assert_jobs_flow(url_of(new))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("serves_stale_data", ["yes", "no"], ids=["READONLY", "MASTERDOWN"])
+def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serves_stale_data):
+    server.call("CONFIG", "SET", "replica-serve-stale-data", serves_stale_data)
+    with Link(Address(LOOPBACK, server.port)) as like_a_sentinel:
+        like_a_sentinel.call("SUBSCRIBE", "__sentinel__:hello")
+        server.call("REPLICAOF", LOOPBACK, ports.free_port())
+        assert "replicaof" not in sturdis("verify", url_of(server)).stdout.lower()
+    with repeating(lambda: server.call("SET", "a", "b")):
+        found = only_critical(examined(server))
+    assert found.id == "role"
+    assert "two masters" in found.do
+    type_command(found.do, "replicaof no one")
+    assert_jobs_flow(url_of(server))
+
+
+@pytest.mark.slow
+def test_advice_fixes_min_replicas_on_a_lone_server(server):
+    server.call("CONFIG", "SET", "min-replicas-to-write", 1)
+    with repeating(lambda: server.call("SET", "a", "b")):
+        found = only_critical(examined(server))
+    type_command(found.do, "config set")
+    assert_jobs_flow(url_of(server))
+
+
+def test_cluster_without_slots_gets_no_advice_to_start_masters(tmp_path):
+    bus = ("--cluster-port", str(ports.free_port()))
+    with start_server(tmp_path, *SETTINGS, "--cluster-enabled", "yes", *bus) as node:
+        assert "--cluster fix" in told(examined(node), "slots.served").do
+
+
+def test_maxclients_is_a_critical_finding(server):
+    with Link(Address(LOOPBACK, server.port)) as application:
+        application.call("CONFIG", "SET", "maxclients", 1)
+        answer = sturdis("doctor", url_of(server), "--json")
+        assert "maxclients is reached" in sturdis("verify", url_of(server)).stderr
+        application.call("CONFIG", "SET", "maxclients", 100)
+    (found,) = json.loads(answer.stdout)["findings"]
+    assert (answer.returncode, found["id"], found["severity"]) == (1, "clients", "critical")
+    assert_jobs_flow(url_of(server))
+
+
+@pytest.mark.slow
+def test_advice_unpauses_writes(server):
+    server.call("CLIENT", "PAUSE", 3_600_000, "WRITE")
+    found = only_critical(examined(server))
+    shown = sturdis("verify", url_of(server), "--write").stdout
+    assert re.findall(r"(?m)^(?:fail|unknown)\[(.*)\]", shown) == ["roundtrip"]
+    assert found.id == "writes.paused"
+    type_command(found.do, "client unpause")
+    assert_jobs_flow(url_of(server))
+
+
+@pytest.mark.slow
+def test_reports_client_without_password_but_not_a_health_check(server):
+    server.call("CONFIG", "SET", "requirepass", "right")
+    url = f"redis://:right@{LOOPBACK}:{server.port}"
+    with repeating(lambda: ports.ping_port(LOOPBACK, server.port)):
+        assert ids(examined(url)) - OF_THE_SETUP == set()
+    for _ in range(3):
+        with socket.create_connection((LOOPBACK, server.port)) as client:
+            client.sendall(b"INFO\r\n")  # the ready check of ioredis
+            assert client.recv(100).startswith(b"-NOAUTH")
+    assert "NOAUTH errors" in told(examined(url), "clients.denied").seen
+    assert_jobs_flow(url)
+
+
+def test_reports_wrong_password_without_showing_it(server):
+    swapped = replace(Address(LOOPBACK, server.port), username="s3cret", password="app")
+    for _ in range(3):
+        with pytest.raises(AccessError):
+            Link(swapped)
+    found = examined(server)
+    assert "WRONGPASS: 3 times" in told(found, "clients.denied").seen
+    assert "s3cret" not in repr(found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rules", [("~*", "-evalsha"), ("~other:*",), ("~*", "-xadd")])
+def test_a_missing_permission_is_granted(server, rules):
+    server.call("ACL", "SETUSER", "app", "on", ">word", "+@all", *rules)
+    url = f"redis://app:word@{LOOPBACK}:{server.port}"
+    with pytest.raises(Exception, match=r"(?i)permission|ACL"):
+        asyncio.run(add(url, 1))
+    type_command(told(examined(server), "clients.denied").do, "acl setuser app")
+    asyncio.run(add(url, 1))
+    assert server.call("LLEN", "bull:mails:wait") >= JOBS + 1
+
+
+def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
+    def call_missing() -> None:
+        server.call("EVALSHA", "f" * 40, 0)
+
+    with repeating(call_missing):
+        assert "NOSCRIPT" in only_critical(examined(server)).seen
+    with repeating(lambda: (call_missing(), server.call("EVAL", "return 1", 0))):
+        assert ids(examined(server)) - OF_THE_SETUP == set()
+
+
+@pytest.mark.slow
+def test_advice_works_in_a_container(tmp_path):
+    own_processes = ("unshare", "--map-root-user", "--pid", "--kill-child")
+    if subprocess.run([*own_processes, "true"], check=False).returncode:
+        pytest.skip("no PID namespace can be made")
+    folder = tmp_path / "data"
+    with start_server(folder, "--appendonly", "yes") as earlier:
+        earlier.call("SET", "from", "another time")
+    with start_server(folder, before=own_processes) as server:
+        asyncio.run(add(url_of(server), JOBS))
+        do = told(run.doctor(url_of(server)), "persistence.appendonly").do
+        type_line(re.findall("`(.*)`", do)[0])
+        type_command(do, "bgsave")
+        type_command(do, "config set")
+
+        def is_complete() -> bool:
+            info = server.info("persistence")
+            return info["aof_rewrite_in_progress"] == info["aof_rewrite_scheduled"] == "0"
+
+        wait_until(is_complete, "the first rewrite")
+        assert "`--appendonly yes`" in sturdis("verify", url_of(server)).stdout
+    with start_server(folder, "--appendonly", "yes") as again:
+        assert_jobs_flow(url_of(again))
+    with start_server(
+        folder, "--appendonly", "yes", "--appenddirname", "appendonlydir.copy"
+    ) as old:
+        assert old.call("GET", "from") == b"another time"

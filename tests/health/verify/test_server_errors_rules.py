@@ -1,0 +1,102 @@
+"""The cure for a server's error depends on what else is known, and is given once."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.verify import checks
+from sturdis.health.verify.checks.server_errors import is_repeat
+from sturdis.health.verify.checks.settings import change, round_limit
+from sturdis.model.facts import NotVisible, Pinged, Refused, SentinelFacts, SentinelView
+from sturdis.model.spec import Spec
+from tests.documents import ROOT
+from tests.support.healthy_facts import GIB, HEALTHY, configured, finding, informed
+
+pytestmark = pytest.mark.pure
+
+ORPHAN = {"role": "slave", "master_host": "old", "master_port": 1, "master_link_status": "down"}
+SNAPSHOT = Pinged("MISCONF Redis is configured to save RDB snapshots, but", 1)
+MANAGED = NotVisible("CONFIG GET is refused")
+
+
+@pytest.mark.parametrize(
+    ("fields", "known", "is_promoted"),
+    [
+        ({}, {"is_watched": False}, True),
+        ({}, {"is_watched": True}, False),
+        ({}, {"is_watched": None}, False),
+        (
+            {},
+            {"is_watched": False, "sentinels": SentinelFacts("main", (SentinelView("a:1"),), ())},
+            False,
+        ),
+        ({"master_link_status": "up"}, {"is_watched": False}, False),
+        ({"master_sync_in_progress": 1}, {"is_watched": False}, False),
+    ],
+)
+def test_only_a_replica_without_master_and_sentinels_is_promoted(fields, known, is_promoted):
+    do = finding(replace(informed(**ORPHAN | fields), **known), "role").do
+    assert ("replicaof no one" in do) is is_promoted
+
+
+@pytest.mark.parametrize(
+    ("facts", "error", "cause"),
+    [
+        (informed(used_memory=644_000_000), "OOM command not allowed", "memory.used"),
+        (informed(**ORPHAN), "READONLY You can't write", "role"),
+        (informed(min_slaves_good_slaves=0), "NOREPLICAS Not enough", "replicas"),
+        (informed(aof_last_write_status="err"), "MISCONF Errors writing", "persistence.write"),
+        (replace(HEALTHY, ping=SNAPSHOT), SNAPSHOT.text, "ping"),
+        (HEALTHY, "CLUSTERDOWN The cluster is down", "roundtrip"),
+    ],
+)
+def test_one_error_has_one_finding_with_advice(facts, error, cause):
+    refusing = replace(facts, round_trip=Refused(error), job=Refused(error.partition(" ")[2]))
+    findings = checks.check(Spec(), refusing).findings
+    assert [one.check for one in findings if one.do and not is_repeat(one)] == [cause]
+    assert finding(refusing, "bullmq.job").do == f"see {cause}"
+
+
+def test_a_function_is_killed_by_its_own_command():
+    busy = Pinged("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
+    assert finding(replace(HEALTHY, ping=busy), "ping").do.startswith("sturdis cli function kill")
+
+
+def test_loading_shows_its_progress():
+    loading = informed(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
+    found = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
+    assert found.seen.endswith("41.50 % done, about 70 s left")
+
+
+def test_a_managed_server_is_not_sent_config_set():
+    assert "config set" not in finding(replace(HEALTHY, ping=SNAPSHOT, config=MANAGED), "ping").do
+
+
+@pytest.mark.parametrize("folder", ["/etc", "/etc/cron.d", "/var/spool/cron", "/root/.ssh"])
+def test_no_snapshot_is_written_to_a_hijacked_path(folder):
+    do = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
+    assert "intruders" in do
+    assert "cli bgsave" not in do
+
+
+@pytest.mark.parametrize(
+    ("size", "typed"), [(15164121907, "14gb"), (GIB * 6 // 10, "614mb"), (1_500_000, "1500000")]
+)
+def test_a_suggested_limit_is_a_round_number(size, typed):
+    assert change(HEALTHY, {"maxmemory": str(round_limit(size))}).endswith(f"maxmemory {typed}")
+
+
+def test_a_setting_that_a_check_declares_is_requested():
+    new = replace(checks.CHECKS[0], settings=("hz",))
+    assert "hz" in checks.settings_to_read([new])
+
+
+def test_every_setting_that_a_check_reads_is_declared():
+    source = "".join(
+        path.read_text() for path in (ROOT / "src/sturdis/health/verify/checks").glob("*.py")
+    )
+    read = re.findall(
+        r'(?:\b(?:setting|expect)\(\s*facts,\s*|\bconfig(?:\.get\(|\[))"(.+?)"', source
+    )
+    assert set(read) - set(checks.settings_to_read()) == set(), "add it to Check.settings"

@@ -1,0 +1,383 @@
+"""What `verify` is aimed at: found, named, shut, silent, or not there at all."""
+
+import contextlib
+import itertools
+import json
+import os
+import signal
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from sturdis.access.local import running as local_running
+from sturdis.access.metrics import http
+from sturdis.access.metrics.samples import Sample
+from sturdis.access.metrics.server import UP
+from sturdis.access.redis.client import Link
+from sturdis.errors import TargetError
+from sturdis.health.verify import redis_target
+from sturdis.model.address import Address
+from sturdis.model.facts import NoScrape, Scrape, Unseen
+from tests.support import faults
+from tests.support.examining import examined, ids, told
+from tests.support.faults import url_of
+from tests.support.running import error_code, running, sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.verdicts import not_passed, verdicts
+
+NOT_ASKED = dict.fromkeys(("roundtrip", "configuration", "bullmq.features", "bullmq.job"), "n/a")
+"""Checks that write or need a spec, on a server of others."""
+
+
+@pytest.fixture
+def plain(tmp_path: Path) -> Iterator[str]:
+    """A server without any of our settings, and no metrics: `redis://…`."""
+    with start_server(tmp_path, "--appendonly", "no", "--protected-mode", "yes") as address:
+        yield f"redis://127.0.0.1:{address.port}"
+
+
+@pytest.mark.tier("embedded")
+def test_an_address_is_checked_as_it_is(plain):
+    status, found = not_passed(plain, "--metrics", "http://127.0.0.1:1/metrics")
+    assert status == 1
+    assert found == NOT_ASKED | {
+        "persistence.appendonly": "fail",
+        "persistence.lasting": "n/a",
+        "persistence.loaded": "n/a",
+        "persistence.fsync": "n/a",
+        "persistence.disk": "n/a",
+        "persistence.appendfsync": "n/a",
+        "persistence.write": "n/a",
+        "persistence.rewrite": "n/a",
+        "memory.maxmemory": "fail",
+        "memory.used": "n/a",
+        "memory.room": "n/a",
+        "keys.expiry": "n/a",
+        "metrics": "fail",
+    }
+
+
+@pytest.mark.tier("embedded")
+def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
+    (tmp_path / "sturdis.yaml").write_text("persistence: {fsync: always}\n")
+    with start_server(tmp_path / "data", "--appendonly", "yes", "--maxmemory", "100mb") as server:
+        url = f"redis://127.0.0.1:{server.port}"
+        assert not_passed(url, cwd=tmp_path) == (0, NOT_ASKED | {"metrics": "n/a"})
+        assert "cmdstat_set" not in server.info("commandstats")
+        asked = not_passed(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
+        assert asked == (
+            1, {"metrics": "n/a", "configuration": "warn", "persistence.appendfsync": "fail"}
+        )  # fmt: skip
+        environ = {**os.environ, "REDIS_URL": url}
+        assert json.loads(sturdis("verify", "--json", env=environ).stdout)["target"] == url
+        assert f"sturdis verify {url} --" in sturdis("verify", "-v", env=environ).stdout
+        assert error_code(sturdis("cli", "flushall", env=environ)) == "target.none"
+
+
+def test_rejects_write_together_with_read_only():
+    answer = sturdis("verify", "redis://127.0.0.1:1", "--write", "--read-only")
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+
+
+@pytest.mark.tier("embedded")
+def test_reports_aof_enabled_only_at_runtime(plain):
+    sturdis("cli", "--target", plain, "config", "set", "appendonly", "yes")
+    report = json.loads(sturdis("verify", plain, "--json").stdout)
+    (lasting,) = (one for one in report["checks"] if one["id"] == "persistence.lasting")
+    assert lasting["verdict"] == "warn"
+    assert "before the next restart" in lasting["do"] or "aof_rewrite_in_progress" in lasting["do"]
+
+
+@pytest.mark.tier("embedded")
+def test_managed_server_falls_back_to_info(tmp_path):
+    managed = ("--rename-command", "CONFIG", "", "--maxmemory", "200mb")
+    with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
+        status, found = not_passed(f"redis://127.0.0.1:{server.port}")
+        hidden = {check for check, verdict in found.items() if verdict != "n/a"}
+        assert (status, hidden) == (3, {"access", "persistence.appendfsync"})
+    evicting = ("--maxmemory-policy", "volatile-lru")
+    with start_server(tmp_path / "ill", *managed, *evicting) as server:
+        answer = sturdis("doctor", f"redis://127.0.0.1:{server.port}", "--json")
+    found = {one["id"]: one["do"] for one in json.loads(answer.stdout)["findings"]}
+    assert {"memory.policy", "persistence.appendonly"} <= set(found)
+    assert "config set" not in " ".join(found.values())
+
+
+CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru")
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
+    with start_server(tmp_path / "data", *CACHE) as server:
+        url = url_of(server)
+        with Link(Address(LOOPBACK, server.port)) as link:
+            link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(10_000)])
+        assert server.info("stats")["evicted_keys"] != "0"
+        report = json.loads(sturdis("verify", url, "--json").stdout)
+        (failed,) = (one for one in report["checks"] if one["verdict"] == "fail")
+        assert failed["id"] == "memory.policy"
+        assert "config set" not in failed["do"]
+        assert ids(examined(server)) == set()
+        server.call("CONFIG", "SET", "maxmemory", "64mb")
+        faults.fill_a_queue(server)
+        found = examined(server)
+    assert ids(found) >= {"memory.policy", "keys.evicted", "persistence.appendonly"}
+    assert "any restart loses everything" in told(found, "persistence.appendonly").seen
+
+
+@pytest.mark.tier("embedded")
+def test_metrics_of_another_endpoint_count(plain, tmp_path):
+    with running("--ephemeral", "--server", "embedded") as up:
+        _status, found = verdicts(plain, "--metrics", up.ready["metrics"])
+    assert found["metrics"] == "pass"
+
+
+@pytest.mark.parametrize(
+    "url", ["file:///etc/passwd", "http://", "http://[::1", "http://u:s3cr3t@h/"]
+)
+def test_rejects_invalid_metrics_address(url):
+    answer = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)
+    assert (answer.returncode, error_code(answer)) == (2, "usage.address")
+    assert "s3cr3t" not in answer.stdout + answer.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_password_from_the_environment_is_never_shown(tmp_path):
+    with start_server(tmp_path, "--requirepass", "s3cr3t", ready="") as address:
+        url = f"redis://127.0.0.1:{address.port}"
+        wrong = [
+            sturdis("verify", url),
+            sturdis("verify", url, env={**os.environ, "REDISCLI_AUTH": "wr0ng"}),
+            sturdis("verify", url.replace("//", "//:wr0ng@")),
+            sturdis("cli", "--target", url, "ping"),
+        ]
+        for answer in wrong:
+            assert (answer.returncode, error_code(answer)) == (14, "access.denied")
+            assert "wr0ng" not in answer.stdout + answer.stderr
+        right = sturdis(
+            "verify", "-v", "--write", url, env={**os.environ, "REDISCLI_AUTH": "s3cr3t"}
+        )
+        assert "a password is required" in right.stdout
+        assert "pass[bullmq.job]" in right.stdout
+        assert "s3cr3t" not in right.stdout + right.stderr
+        needless = {**os.environ, "REDISCLI_AUTH": "of-another-server"}
+        with running("--ephemeral", "--server", "embedded") as open_one:
+            assert not_passed(env=needless) == (0, {})
+            assert sturdis("cli", "--target", open_one.url, "ping", env=needless).stdout == "PONG\n"
+        given = sturdis("verify", "-v", "--write", url.replace("//", "//:s3cr3t@"))
+        assert "pass[bullmq.job]" in given.stdout
+        assert "s3cr3t" not in given.stdout + given.stderr
+
+
+@pytest.mark.tier("embedded")
+def test_reads_password_of_a_running_up_from_the_environment():
+    with running("--ephemeral", "--server", "embedded") as up:
+        up.cli("config", "set", "requirepass", "s3cr3t")
+        assert sturdis("verify").returncode == 14
+        status, found = not_passed(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
+        assert (status, found) == (1, {"metrics": "fail"}), "whose scrape knows no password"
+
+
+@pytest.mark.tier("embedded")
+def test_recognises_up_by_any_local_host_name():
+    with running("--ephemeral", "--server", "embedded") as up:
+        aim = local_running.resolve(up.url.replace("127.0.0.1", "localhost"))
+        assert aim.running is not None
+        assert aim.running.at.url == up.url
+
+
+@pytest.mark.tier("embedded")
+def test_scrape_ignores_proxies():
+    with running("--ephemeral", "--server", "embedded"):
+        assert not_passed(env={**os.environ, "http_proxy": "http://127.0.0.1:1"}) == (0, {})
+
+
+@pytest.mark.tier("embedded")
+def test_a_server_without_a_free_connection_leaves_access_unknown(tmp_path):
+    with start_server(tmp_path) as server:
+        address = Address("127.0.0.1", server.port)
+        with Link(address) as only:
+            wait_until(lambda: str(only.call("CLIENT", "LIST")).count("id=") == 1, "being alone")
+            only.call("CONFIG", "SET", "maxclients", 1)
+            seen = redis_target.password_required(address)
+    assert isinstance(seen, Unseen)
+    assert seen.reason
+
+
+@pytest.mark.tier("embedded")
+def test_checks_denied_by_acl_are_unknown(tmp_path):
+    rules = ("on", "nopass", "~*", "+ping", "+select", "+client|setinfo")
+    with start_server(tmp_path, "--user", "looker", *rules) as address:
+        url = f"redis://looker@127.0.0.1:{address.port}"
+        status, found = not_passed("--write", url, env={**os.environ, "REDISCLI_AUTH": "any"})
+    assert status == 3
+    assert found["roundtrip"] == found["bullmq.job"] == found["role"] == "unknown"
+
+
+def test_an_address_where_nothing_listens_is_unreachable():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    answer = sturdis("verify", f"redis://127.0.0.1:{port}")
+    assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
+
+
+def test_a_host_that_does_not_exist_is_unreachable():
+    answer = sturdis("verify", "redis://no-such-host.invalid")
+    assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
+
+
+def test_endpoint_without_replies_is_silent():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        answer = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
+    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
+
+
+@pytest.mark.parametrize(
+    "says",
+    [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00\x00\x00", b"%1\r\n+a\r\n+b\r\n" * 9],
+    ids=["HTTP", "zeros", "RESP3"],
+)
+def test_non_redis_endpoint_is_silent(says):
+    with speaker(says) as port:
+        answer = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
+    assert (answer.returncode, error_code(answer)) in {(13, "target.silent"), (13, "target.lost")}
+
+
+@pytest.mark.parametrize("words", ["verify ADDRESS", "cli --target ADDRESS ping"])
+def test_trickling_server_times_out(words):
+    with dripper() as port:
+        answer = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
+    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
+    assert "within 5 s" in answer.stderr
+
+
+def test_trickling_metrics_time_out():
+    with dripper() as port:
+        seen = http.fetch(f"http://127.0.0.1:{port}/metrics", seconds=0.2, again=0.2)
+    assert isinstance(seen, NoScrape)
+    assert seen.timed_out
+
+
+def test_retries_slow_metrics():
+    with slow_metrics(scrapes=1) as url:
+        assert http.fetch(url, seconds=0.1, again=60) == Scrape(url, {"redis_up": 1})
+    with slow_metrics(scrapes=2) as url:
+        seen = http.fetch(url, seconds=0.1, again=0.1)
+    assert isinstance(seen, NoScrape)
+    assert seen.timed_out
+
+
+@contextlib.contextmanager
+def slow_metrics(scrapes: int) -> Iterator[str]:
+    """Serve metrics whose first `scrapes` are answered only when the block ends."""
+    numbers = itertools.count()
+    over = threading.Event()
+
+    def read() -> list[Sample]:
+        if next(numbers) < scrapes:
+            over.wait()
+        return [Sample(UP, 1)]
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        http.MetricsServer(listener, read) as server,
+    ):
+        port = listener.getsockname()[1]
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://127.0.0.1:{port}/metrics"
+        over.set()
+        server.shutdown()
+
+
+@pytest.mark.tier("embedded")
+def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
+    with start_server(tmp_path) as server:
+        address = Address("127.0.0.1", server.port)
+        with Link(address, reply_seconds=None, life_seconds=0.2) as link:
+            for _again in range(2):
+                with pytest.raises(TargetError) as told:
+                    link.call("BLPOP", "nothing", 0)
+                assert told.value.code == "target.silent"
+
+
+@contextlib.contextmanager
+def dripper() -> Iterator[int]:
+    """Listen, and answer everyone with a line that never ends, a byte at a time."""
+    done = threading.Event()
+
+    def drip() -> None:
+        with contextlib.suppress(OSError):
+            link, _peer = listener.accept()
+            with link:
+                while not done.wait(0.1):
+                    link.sendall(b"+")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=drip, daemon=True).start()
+        yield listener.getsockname()[1]
+        done.set()
+
+
+@contextlib.contextmanager
+def speaker(says: bytes) -> Iterator[int]:
+    """Listen, and say the same to everyone."""
+
+    def speak() -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                link, _peer = listener.accept()
+                with link:
+                    link.sendall(says)
+                    link.recv(4096)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=speak, daemon=True).start()
+        yield listener.getsockname()[1]
+
+
+@pytest.mark.tier("embedded")
+def test_a_stopped_server_is_silent(tmp_path):
+    with start_server(tmp_path) as address:
+        os.kill(address.process.pid, signal.SIGSTOP)
+        try:
+            answer = sturdis("verify", f"redis://127.0.0.1:{address.port}")
+        finally:
+            os.kill(address.process.pid, signal.SIGCONT)
+    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
+
+
+def test_missing_target_gets_a_hint():
+    answer = sturdis("verify")
+    assert (answer.returncode, error_code(answer)) == (13, "target.none")
+    assert "sturdis up" in answer.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
+    lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")
+    with (
+        running("--ephemeral", "--server", "embedded") as one,
+        running("--ephemeral", "--server", "embedded") as two,
+    ):
+        answer = sturdis("verify")
+        assert (answer.returncode, error_code(answer)) == (13, "target.ambiguous")
+        assert one.url in answer.stderr
+        assert two.url in answer.stderr
+        assert verdicts(two.url)[0] == 0
+        with running(*lasting) as meant:
+            assert json.loads(sturdis("verify", "--json").stdout)["target"] == meant.url
+
+
+def test_json_carries_errors_as_well():
+    answer = sturdis("verify", "--json")
+    error = json.loads(answer.stdout)["error"]
+    assert (answer.returncode, error["exit"], error["code"]) == (13, 13, "target.none")
+    assert error["what"]
+    assert error["why"]
+    assert error["do"]

@@ -1,0 +1,89 @@
+"""A generated day for the picture of the page. The page and the finding's words are real."""
+
+import math
+import random
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
+from sturdis.health.watch.dispatch import Deployment
+from sturdis.health.watch.history import DAY, HOUR, STEPS, Figures, Memory
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.run import Watcher
+from sturdis.model.report import Severity
+
+TARGET = "redis://redis:6379 (example data)"
+
+QUEUES = {"bull:invoices": (40, 2), "bull:mails": (310, 4), "bull:thumbnails": (120, 3)}
+"""Jobs a minute at noon, and workers."""
+
+STOPPED, RESTARTED = 2 * HOUR, 14 * HOUR
+"""How long ago the workers of invoices stopped, and the server came back from a pause."""
+
+WAITING = 2_880
+
+
+def fill(watcher: Watcher, address: str) -> None:
+    """Give a watcher that has found invoices without workers a day of history."""
+    view, chance, step = watcher.view, random.Random(1), STEPS[DAY]  # noqa: S311  no secret
+    now = view.at
+    for ago in range(DAY, -1, -step):
+        if RESTARTED < ago <= RESTARTED + 8 * step:
+            continue
+        load = 0.6 + 0.4 * math.sin(2 * math.pi * (0.45 - ago / DAY))
+        queues = {name: _figures(*usual, load, chance) for name, usual in QUEUES.items()}
+        stopped = max(0, STOPPED - ago)
+        if stopped:
+            queues["bull:invoices"] = Figures(WAITING * stopped // STOPPED, stopped, 0, 0, step, 0)
+        memory = Memory(int((70 + 50 * load + 45 * stopped / STOPPED) * 2**20), 256 * 2**20)
+        watcher.history.record(now - ago, queues, memory)
+    away = Diagnosis(
+        "server.unreachable", Severity.CRITICAL, "the server cannot be examined", *"---"
+    )
+    ended = Notice("resolved", now - RESTARTED, replace(away, since=now - RESTARTED - 8 * step))
+    watcher.history.record(now, {}, None, [ended])
+    findings = [
+        replace(one, since=now - STOPPED, do=one.do.replace(address, "redis://redis:6379"))
+        for one in view.findings
+    ]
+    watcher.view = replace(
+        view,
+        target=TARGET,
+        findings=findings,
+        queues=queues,
+        counts={name: _counts(name, figures) for name, figures in queues.items()},
+        memory=memory,
+        activity=_activity(now),
+        deployment=Deployment("shop", board="https://board.example"),
+    )
+
+
+def _counts(queue: str, figures: Figures) -> dict[str, int]:
+    failed, delayed = (47, 12) if queue == "bull:mails" else (0, 0)
+    active = figures.workers
+    return {"waiting": figures.waiting, "active": active, "delayed": delayed, "failed": failed}
+
+
+def _activity(now: float) -> dict[str, QueueActivity]:
+    digests = JobFigures(24, wait=0.02, duration=41)
+    names = {
+        "bull:invoices": {"create": JobFigures(31_870, wait=2.4, duration=1.8)},
+        "bull:mails": {
+            "receipt": JobFigures(266_112, 47, wait=3, duration=0.21),
+            "digest": digests,
+        },
+        "bull:thumbnails": {"resize": JobFigures(103_455, wait=4, duration=0.9)},
+    }
+    hourly = SchedulerFigures("digest (every 60 min)", digests, now - 1_380, now + 2_220)
+    return {
+        queue: QueueActivity(now - DAY, names=jobs, schedulers=[hourly] * ("digest" in jobs))
+        for queue, jobs in names.items()
+    }
+
+
+def _figures(rate: int, workers: int, load: float, chance: random.Random) -> Figures:
+    done = int(5 * rate * load * chance.uniform(0.92, 1.08))
+    waiting = int(rate * load**2 * chance.uniform(0.1, 0.2))
+    failed = chance.randint(1, 6) if chance.random() < 0.05 else 0
+    return Figures(waiting, 60 * waiting // rate, done, failed, STEPS[DAY], workers)

@@ -1,0 +1,130 @@
+"""A queue with made-up events and a made-up clock, under the real rules and tracking."""
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.health.watch import rules, tracking
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.tally import Record, Tally
+from sturdis.model import formats
+from sturdis.model.bullmq import expectations
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.commands import PLAIN
+from sturdis.model.report import Severity
+
+MINUTE, HOUR, DAY = 60, 3600, 86_400
+START = 20_000 * DAY
+MAILS = Queue("bull", "mails")
+
+SEVERITIES = {
+    "workers.none": Severity.CRITICAL,
+    "jobs.failing": Severity.CRITICAL,
+    "queue.paused": Severity.MINOR,
+}
+
+
+class Story:
+    """A queue whose jobs run in order. `told` collects its notices, and `unusual` its digest."""
+
+    def __init__(self, *statements, every=MINUTE):
+        self.now, self.every = START, every
+        self.tally = Tally(Record.begin(START, START), every)
+        self.expected = expectations.parse(statements)
+        self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
+        self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
+
+    def event(self, kind, job, **fields):
+        fields = {name.encode(): text.encode() for name, text in {"event": kind, **fields}.items()}
+        event = Event(f"{round(1000 * self.now)}-0", kind, job.encode(), fields)
+        self.tally.count([event], {}, room=10_000)
+
+    def add(self, name="mail", job=None):
+        self.added += 1
+        self.waiting.append(job or str(self.added))
+        self.event("added", self.waiting[-1], name=name)
+        self.event("waiting", self.waiting[-1])
+
+    def work(self, end="completed", seconds=0.0, error="timed out"):
+        job = self.waiting.pop(0)
+        self.event("active", job)
+        self.now += seconds
+        self.event(end, job, failedReason=error)
+        self.failed += end == "failed"
+        self.delayed += end == "delayed"
+
+    def run(self, name="mail", end="completed", job=None, error="timed out"):
+        self.add(name, job)
+        self.work(end, error=error)
+
+    def retry(self, jobs):
+        for job in map(str, jobs):
+            self.event("waiting", job, prev="failed")
+            self.waiting.append(job)
+            self.failed -= 1
+            self.work()
+
+    def schedulers(self, *ids, name=None, period=MINUTE):
+        due = {each.encode(): 1000 * (round(self.now) + period) for each in ids}
+        new = [
+            Scheduler(
+                each.encode(), 0, (name or each).encode(), every=1000 * period, has_template=True
+            )
+            for each in ids
+            if each not in self.tally.record.schedules
+        ]
+        self.tally.see_schedulers(self.now, due, new, is_all=True)
+
+    def restart(self):
+        self.tally = Tally(formats.decode(formats.encode(self.tally.record), Record), self.every)
+
+    def round(self, *of_doctor, after=None):
+        """Let time pass, and return the kinds and ids of the notices, given doctor's findings."""
+        self.now += self.every if after is None else after
+        counts = {"waiting": len(self.waiting), "delayed": self.delayed, "failed": self.failed}
+        is_paused = "queue.paused" in of_doctor
+        sample = QueueSample(MAILS, counts, is_paused=is_paused, next_jobs=(*self.waiting[:1],))
+        worker = Client(
+            "h:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0, age=self.worker_age
+        )
+        clients = [] if "workers.none" in of_doctor else [worker]
+        queues = [QueueSamples(sample, sample, history=History())]
+        findings = [
+            Diagnosis(
+                name,
+                SEVERITIES.get(name, Severity.SERIOUS),
+                *[name] * 4,
+                since=START,
+            ).about(MAILS)
+            for name in of_doctor
+        ]
+        diagnoses = Diagnoses("", findings, [], coverage=Coverage())
+        seen = Round(
+            self.now,
+            self.now,
+            diagnoses,
+            [ServerActivity(2.0, {}, {}, clients=clients, queues=queues)],
+        )
+        notified = [entry.finding for entry in self.tracked.values() if entry.notified_urgency]
+        tallies = {str(MAILS): (self.tally, self.now)}
+        seen = rules.judge_round(seen, tallies, notified, self.expected, PLAIN)
+        self.tracked, notices = tracking.advance(self.tracked, seen, seen.diagnoses.found, 1e9)
+        self.activity = seen.activity[str(MAILS)]
+        self.told += notices
+        self.unusual |= {finding.id: finding for finding in seen.unusual}
+        return [(notice.kind, notice.finding.id) for notice in notices]
+
+    def steadily(self, rounds, jobs=4, end_of=lambda: "completed", error="timed out"):
+        """Run jobs at an even pace, and return the notices meanwhile."""
+        told = []
+        for _round in range(rounds):
+            for _job in range(jobs):
+                self.now += self.every / jobs
+                self.run(end=end_of(), error=error)
+            told += self.round(after=0)
+        return told
+
+    def quietly(self, rounds, *of_doctor):
+        return [notice for _round in range(rounds) for notice in self.round(*of_doctor)]

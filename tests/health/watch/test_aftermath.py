@@ -1,0 +1,112 @@
+"""What the end of a problem says is left."""
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.health.watch.activity import JobFigures, QueueActivity
+from sturdis.health.watch.aftermath import DROPPED, FAILED_LEFT, REMOVED
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.tracking import advance
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
+
+pytestmark = pytest.mark.pure
+
+MAILS = Queue("bull", "mails")
+
+FOUND = {"is_found": True}
+
+
+def ends(name, *rounds):
+    """Return the ends of a finding by the number of their round; see `observed` for a round."""
+    finding = Diagnosis(name, Severity.SERIOUS, "trouble", "", "", "").about(MAILS)
+    tracked, told = {}, {}
+    for number, facts in enumerate(rounds, 1):
+        seen = observed(60.0 * number, finding, **facts)
+        tracked, notices = advance(tracked, seen, seen.diagnoses.found, 1e9)
+        told.update((number, notice) for notice in notices if notice.kind == "resolved")
+    return told
+
+
+def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
+    finding = replace(finding, job_names=recent.pop("names", ()))
+    unlocked = frozenset(map(str, range(stalled)))
+    sample = QueueSample(MAILS, counts={"failed": kept, "waiting": waiting}, unlocked=unlocked)
+    master = ServerActivity(2.0, {}, {}, queues=[QueueSamples(sample, sample, history=History())])
+    activity = QueueActivity(recent=JobFigures(**recent))
+    diagnoses = Diagnoses("", [finding] * is_found, [], coverage=Coverage())
+    return Round(at, at, diagnoses, [master], {str(MAILS): activity})
+
+
+def test_failed_jobs_are_counted_with_a_retry_command():
+    outage = [FOUND | {"kept": 200, "failed": 200}, FOUND | {"kept": 247, "failed": 47}]
+    (end,) = ends("jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}).values()
+    assert (end.ending, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
+    assert end.retry.startswith("sturdis queues retry bull:mails    ")
+
+
+def test_retry_excludes_old_failures():
+    outage = [FOUND | {"kept": 5_000}, FOUND | {"kept": 5_030, "failed": 30}]
+    (end,) = ends("queue.backlog", *outage, {"kept": 5_030}, {"kept": 5_030}).values()
+    assert "at least 30 failed meanwhile" in end.note
+    assert " --since 2h    " in end.retry
+
+
+def test_old_failures_do_not_affect_another_resolution():
+    quiet = {"kept": 9}
+    (end,) = ends("queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet).values()
+    assert (end.ending, end.note, end.retry) == ("Resolved", "", "")
+
+
+def test_jobs_that_were_retried_are_not_called_dropped():
+    outage = [FOUND | {"kept": 40, "failed": 40}, FOUND | {"kept": 40}]
+    (end,) = ends("jobs.failing", *outage, {"completed": 40}, {}).values()
+    assert (end.ending, end.note) == ("Resolved", "")
+
+
+@pytest.mark.parametrize(
+    ("retried", "note"), [(10, ""), (6, "At least 4 failed jobs are not in the queue")]
+)
+def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
+    outage = [FOUND | {"failed": 10, "retried": retried}, FOUND]
+    (end,) = ends("jobs.failed", *outage, {"completed": 9}, {}).values()
+    assert end.note.partition(".")[0] == note
+
+
+def test_removed_failures_are_reported_as_dropped():
+    outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
+    (end,) = ends("jobs.failing", *outage, {"completed": 9}, {}).values()
+    assert (end.ending, end.retry) == (DROPPED, "")
+    assert end.note.startswith("At least 42 failed jobs are not in the queue.")
+
+
+@pytest.mark.parametrize(("completed", "ending"), [(5, "Resolved"), (2, DROPPED)])
+def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
+    stalled = FOUND | {"stalled": 5}
+    (end,) = ends("jobs.stalled", stalled, stalled, {"completed": completed}, {}).values()
+    assert end.ending == ending
+
+
+@pytest.mark.parametrize(("removed", "ending"), [(900, REMOVED), (3, "Resolved")])
+def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, ending):
+    (end,) = ends("queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}).values()
+    assert (end.ending, end.note) == (
+        ending,
+        f"A client removed {removed} unfinished jobs meanwhile.",
+    )
+
+
+@pytest.mark.parametrize(
+    ("later_names", "options"),
+    [(("crm",), [" --name crm"]), (("tax",), [" --name crm", " --name tax"]), ((), [""])],
+)
+def test_retry_covers_exactly_the_failed_job_names(later_names, options):
+    failing = FOUND | {"kept": 9, "names": ("crm",)}
+    rounds = failing, failing, failing | {"names": later_names}, {"kept": 9}, {"kept": 9}
+    (end,) = ends("jobs.name_failing", *rounds).values()
+    commands = [line.partition("    ")[0] for line in end.retry.splitlines()]
+    assert commands == [f"sturdis queues retry bull:mails{option} --since 2h" for option in options]

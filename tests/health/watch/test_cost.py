@@ -1,0 +1,125 @@
+"""What a round costs, in counts that do not depend on the machine. bench/watch.py has the times."""
+
+import gc
+import threading
+import weakref
+from urllib.request import OpenerDirector
+
+import pytest
+
+from sturdis.access.bullmq import lists, queues
+from sturdis.access.bullmq.glance import KEPT_IN_USE, Glances
+from sturdis.access.redis.client import Link
+from sturdis.health.watch.rounds import LONG_LIST
+from sturdis.health.watch.run import Settings, Watcher
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.target import TargetRequest
+from sturdis.queues.check.run import Budget, check
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import fill, hook, idle, run_jobs, waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+OF_A_ROUND = Budget(keys=500, settle_seconds=0, first_pages=True)
+
+
+@pytest.fixture
+def link(tmp_path):
+    with (
+        start_server(tmp_path, *SETTINGS) as server,
+        Link(Address(LOOPBACK, server.port), reply_seconds=None) as opened,
+    ):
+        yield opened
+
+
+def keys_read(link: Link) -> int:
+    link.call("CONFIG", "RESETSTAT")
+    check(link, OF_A_ROUND)
+    return int(link.call("INFO", "stats").partition(b"keyspace_hits:")[2].split()[0])
+
+
+@pytest.mark.slow
+def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
+    fill(link, "mails", 2 * (LONG_LIST - 2))
+    link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
+    whole = keys_read(link)
+    report = check(link, OF_A_ROUND)
+    assert LONG_LIST == lists.PAGE
+    assert not report.partial
+    assert [one.examples for one in report.problems if "job.missing" in one.ids] == [("2",)]
+
+    link.call("FLUSHALL")
+    fill(link, "mails", 20 * LONG_LIST)
+    assert keys_read(link) < whole
+    assert [str(queue) for queue in check(link, OF_A_ROUND).partial] == ["bull:mails"]
+    stats = link.call("INFO", "commandstats")
+    assert b"cmdstat_zscan:calls=2," in stats  # one page for each of the two checks
+
+
+@pytest.mark.parametrize("life_seconds", [None, 600])
+def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
+    """The command seldom collects, and a round opens eight links with a buffer each."""
+    gc.disable()
+    try:
+        with Link(link.address, life_seconds=life_seconds) as other:
+            left = weakref.ref(other)
+        del other
+        wait_until(lambda: left() is None, "the link was freed")  # when its timer has ended
+    finally:
+        gc.enable()
+
+
+def test_a_round_leaves_no_opener_behind(link, tmp_path):
+    """With HTTPS each holds 0.8 MB of certificates, in a cycle with its handlers."""
+
+    def openers() -> int:
+        return sum(type(one) is OpenerDirector for one in gc.get_objects())
+
+    stop = threading.Event()
+    gc.collect()
+    gc.disable()
+    try:
+        before = openers()
+        with hook() as receiver:
+            settings = Settings(heartbeat=receiver.url, state=tmp_path / "state")
+            with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
+                watcher.run(stop, lambda _view: stop.set())
+        assert (receiver.beats, openers()) == (1, before)
+    finally:
+        gc.enable()
+
+
+@pytest.mark.slow
+def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path):
+    names = [f"queue-{number}" for number in range(4)]
+    for name in names:
+        idle(link, name, 500)
+    settings = Settings(state=tmp_path / "state", ignore=tuple(OF_THE_MACHINE))
+    with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
+        commands = []
+        for _round in range(5):
+            for name in names:
+                run_jobs(link, name, 100)
+            commands.append(watcher.round().commands)
+        assert min(commands) <= 30 + 10 * len(names), commands
+        assert {figures.completed for figures in watcher.view.queues.values()} == {100}
+
+
+def test_cheap_read_matches_full_read_as_keys_change(link):
+    glances, mails = Glances(), [Queue("bull", "mails")]
+    changes = (
+        waiting("mails", 3),
+        [("ZADD", "bull:mails:prioritized", 1, 7), ("SET", "bull:mails:limiter", 1)],
+        [
+            ("RENAME", "bull:mails:wait", "bull:mails:paused"),
+            ("HSET", "bull:mails:meta", "paused", 1),
+        ],
+        [("SET", "bull:mails:failed", "of another type"), ("ZADD", "bull:mails:delayed", 1, 8)],
+        [("FLUSHALL",)],
+    )
+    for commands in changes:
+        link.call_all(commands)
+        for _glance in range(KEPT_IN_USE + 2):
+            assert glances.look(link, mails, 0) == queues.look(link, mails)

@@ -1,0 +1,193 @@
+"""Every job is counted, with real BullMQ and Bull, and across restarts of `watch`."""
+
+import json
+import subprocess
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.local import binaries
+from sturdis.access.redis.client import Link
+from sturdis.health.watch.counters import CALM_ROUNDS
+from sturdis.health.watch.run import Settings, Watcher
+from sturdis.model.address import Address
+from sturdis.model.target import TargetRequest
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.clusters import clustered, owner
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import idle, run_jobs, waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def link(tmp_path):
+    with (
+        start_server(tmp_path, *SETTINGS) as server,
+        Link(Address(LOOPBACK, server.port)) as opened,
+    ):
+        yield opened
+
+
+def watching(link, folder, *ignore):
+    settings = Settings(every=1, state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore))
+    return Watcher(TargetRequest(str(link.address)), None, settings)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
+    queues, told = ("one-name-removed", "one-name-bull"), {}
+    command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
+    with (
+        subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as app,
+        watching(link, tmp_path) as watcher,
+    ):
+        assert app.stdout.readline() == "ready\n"
+        print(*(f"break {queue}" for queue in queues), sep="\n", file=app.stdin, flush=True)
+
+        def are_both_told():
+            stop, rounds = threading.Event(), []
+
+            def note(view):
+                rounds.append(view)
+                told.update(
+                    {one.finding.queue: one.finding for one in view.told if one.finding.queue}
+                )
+                if len(rounds) == 3:
+                    stop.set()
+
+            watcher.run(stop, note)
+            return len(told) == len(queues)
+
+        wait_until(are_both_told, "both queues were told")
+    assert {finding.id for finding in told.values()} == {"jobs.name_failing"}
+    assert all("job password-reset: " in finding.seen for finding in told.values())
+
+
+@pytest.mark.slow
+def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
+    idle(link, "mails", 1)
+    run_jobs(link, "mails", 5)
+    with watching(link, tmp_path) as watcher:
+        watcher.round()
+    run_jobs(link, "mails", 2, "reset", "failed")
+    with watching(link, tmp_path) as watcher:
+        activity = watcher.round().activity["bull:mails"]
+        assert (activity.names["mail"].completed, activity.names["reset"].failed) == (5, 2)
+        assert (activity.recent.completed, activity.recent.failed, activity.is_complete) == (
+            0,
+            2,
+            True,
+        )
+        run_jobs(link, "mails", 4000)
+        view = watcher.round()
+    assert not view.activity["bull:mails"].is_complete
+    assert view.queues["bull:mails"].completed == 4000
+
+
+def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
+    idle(link, "mails", 1)
+    with watching(link, tmp_path) as watcher:
+        watcher.round()
+        link.call("ACL", "SETUSER", "default", "-xread")
+        view = watcher.round()
+    assert not view.activity["bull:mails"].is_complete
+    assert any("XREAD is refused" in reason for reason in view.unseen)
+
+
+@pytest.mark.slow
+def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, tmp_path):
+    idle(link, "mails", 1)
+    with watching(link, tmp_path) as watcher:
+
+        def news():
+            return [notice.finding.id for notice in watcher.round().told if notice.finding.queue]
+
+        assert news() + news() == []
+        link.call("DEL", "bull:mails:completed")
+        link.call_all(waiting("mails", 20))
+        assert news() + news() == ["workers.none"]
+        link.call("DEL", *link.call("KEYS", "bull:mails:*"))
+        assert news() == ["jobs.lost"]
+
+
+@pytest.mark.slow
+def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
+    names = [f"{{queue-{number}}}" for number in range(5)]
+    with clustered(tmp_path, binaries.find_embedded()) as servers, ExitStack() as stack:
+        addresses = {name: Address(LOOPBACK, owner(servers, name).port) for name in names}
+        links = {name: stack.enter_context(Link(address)) for name, address in addresses.items()}
+        for name in names:
+            idle(links[name], name, 1)
+        watcher = stack.enter_context(watching(links[names[0]], tmp_path))
+        watcher.round()
+        for name in names:
+            run_jobs(links[name], name, 7)
+        activity = watcher.round().activity
+    assert len(set(addresses.values())) == 2
+    assert [(queue.recent.completed, queue.is_complete) for queue in activity.values()] == [
+        (7, True)
+    ] * 5
+
+
+def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
+    idle(link, "mails", 1)
+    with watching(link, tmp_path) as watcher:
+        watcher.round()
+    run_jobs(link, "mails", 60, end="failed")
+    run_jobs(link, "mails", 9)
+    with watching(link, tmp_path) as watcher:
+        notices = [notice for _round in range(3) for notice in watcher.round().told]
+    problem, end = (notice for notice in notices if notice.finding.queue)
+    assert "60 in a row failed for good, then 9 jobs completed" in problem.finding.seen
+    assert (problem.kind, end.ending) == ("problem", "Over, but jobs may be lost")
+
+
+@pytest.mark.parametrize(
+    ("failed", "ignore", "entries"),
+    [(2, (), 1), (0, (), 0), (2, ("watch.digest",), 0), (2, ("jobs.failed:mails",), 0)],
+)
+def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
+    link, tmp_path, failed, ignore, entries
+):
+    idle(link, "mails", 1)
+    run_jobs(link, "mails", failed, "reset", "failed")
+    run_jobs(link, "mails", 8)
+    with watching(link, tmp_path, *ignore) as watcher:
+        assert "digest" not in [notice.kind for notice in watcher.round().told]
+    file = tmp_path / "state/state.json"
+    state = json.loads(file.read_text())
+    state["digest"]["since"] -= 86_400
+    file.write_text(json.dumps(state))
+    with watching(link, tmp_path, *ignore) as watcher:
+        told = [notice for _round in range(2) for notice in watcher.round().told]
+    seen = [notice.finding.seen for notice in told if notice.kind == "digest"]
+    assert seen == ["bull:mails: 2 of 10 that finished (2 named reset)"] * entries
+
+
+@pytest.mark.slow
+def test_evictions_end_and_are_news_when_they_return(link, tmp_path):
+    def evict():
+        link.call("SET", "key", "value")
+        link.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", 1)
+        wait_until(lambda: link.call("DBSIZE") == 0, "the keys are evicted")
+        link.call("CONFIG", "SET", "maxmemory", "256mb")
+
+    def told(rounds):
+        notices = [notice for _round in range(rounds) for notice in watcher.round().told]
+        return [
+            notice.ending or notice.kind
+            for notice in notices
+            if notice.finding.id == "keys.evicted"
+        ]
+
+    with watching(link, tmp_path) as watcher:
+        evict()
+        assert told(CALM_ROUNDS + 2) == ["problem", "Over, but jobs may be lost"]
+        evict()
+        assert told(2) == ["problem"]

@@ -1,0 +1,181 @@
+"""`watch --test`, and what happens to the URLs. Everything is sent to loopback."""
+
+import json
+import os
+import ssl
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.delivery import MAX_POSTS, Destination
+from sturdis.health.watch.message import Message
+from sturdis.health.watch.notices import Notice
+from sturdis.model.report import Severity
+from tests.support.running import error_code, sturdis
+from tests.support.tls_servers import Authority
+from tests.support.watching import hook
+
+
+def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_path):
+    with hook() as plain, hook() as of_apprise:
+        file = tmp_path / "urls"
+        file.write_text(
+            f"# the team\nhttp://me:p%40ss@{plain.place}/x\n\njson://{of_apprise.place}/x\n"
+        )
+        assert sturdis("watch", "--test", "--notify", f"@{file}").returncode == 0
+        sturdis("watch", "--test", env=os.environ | {"STURDIS_NOTIFY": plain.url})
+    assert [one["kind"] for one in plain.notices] == ["test", "test"]
+    assert plain.logins == ["Basic bWU6cEBzcw==", None]
+    assert ["] Test: " in json.loads(body)["title"] for body in of_apprise.bodies] == [True]
+
+
+@pytest.mark.parametrize(("scheme", "status"), [("http", 500), ("http", 302), ("json", 500)])
+def test_a_refusal_or_a_redirect_is_no_delivery(scheme, status):
+    with hook() as receiver:
+        receiver.status = status
+        done = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
+    assert (done.returncode, receiver.beats) == (1, 0)
+    assert f"failed: HTTP status {status}" in done.stdout
+    assert "s3cret" not in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    "url", ["s3cret", "http://127.0.0.1:x/s3cret", "http:///s3cret", "@s3cret", ""]
+)
+def test_rejects_invalid_url_without_printing_it(url):
+    done = sturdis("watch", "--test", "--notify", url)
+    assert error_code(done) == "usage"
+    assert "s3cret" not in done.stdout + done.stderr
+
+
+STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen " * 60, "why", "do this")
+
+LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:DeprecationWarning")
+
+
+@pytest.mark.slow
+@LOADS_APPRISE
+def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
+    risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(20)]
+    stuck = replace(STUCK, do="sturdis queues resume a_b    ends it")
+    notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
+    with hook() as mattermost:
+        destination = Destination(f"mmost://{mattermost.place}/token", "URL")
+        assert not destination.send(Message("server", notices))
+    posts = [json.loads(body)["text"] for body in mattermost.bodies]
+    assert len(posts) <= MAX_POSTS
+    assert "Do: `sturdis queues resume a_b`\n" in posts[0]
+    assert "risk 19\n" in "".join(posts)
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize(
+    ("kind", "severity", "query", "priority"),
+    [
+        ("problem", Severity.CRITICAL, "", "max"),
+        ("problem", Severity.SERIOUS, "", "high"),
+        ("resolved", Severity.CRITICAL, "", "low"),
+        ("problem", Severity.CRITICAL, "&priority=min", "min"),
+    ],
+)
+def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
+    notice = Notice(kind, 2, replace(STUCK, severity=severity))
+    with hook() as ntfy:
+        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
+        assert not destination.send(Message("server", [notice], "shop", "https://watch.example/"))
+    (headers,), posted = ntfy.headers, json.loads(ntfy.bodies[0])
+    assert (headers["X-Priority"], headers["X-Click"]) == (priority, "https://watch.example/")
+    assert posted["title"].startswith("[shop] ")
+    assert "stuck" not in posted["message"]
+
+
+@LOADS_APPRISE
+def test_ntfy_gets_no_more_bytes_than_it_takes():
+    notices = [
+        Notice("problem", 2, replace(STUCK, id=f"id.{n}", seen="é" * 150)) for n in range(99)
+    ]
+    with hook() as ntfy:
+        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        assert not destination.send(Message("server", notices))
+    (text,) = (json.loads(body)["message"] for body in ntfy.bodies)
+    assert len(text.encode()) <= 4096
+    assert all(f"[id.{n}]" in text for n in range(99))
+
+
+@LOADS_APPRISE
+def test_slack_gets_a_text_for_its_notification():
+    with hook() as slack:
+        destination = Destination("slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ", "URL")
+        destination._service[0].webhook_url = slack.url  # noqa: SLF001  no URL can name its host
+        slack.answer = b"ok"
+        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)], "shop"))
+    (attachment,) = json.loads(slack.bodies[0])["attachments"]
+    assert attachment["fallback"] == "[shop] stuck"
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize(
+    ("start", "query"),
+    [
+        ("https://discord.com/api/webhooks/", ""),
+        ("https://discord.com/api/webhooks/", "?thread_id=42"),
+        ("https://ptb.discord.com/api/webhooks/", ""),
+        ("https://canary.discord.com/api/v10/webhooks/", "?thread_id=42"),
+        ("discord://", "?thread_id=42"),
+    ],
+)
+def test_discord_gets_the_post_in_the_thread_of_its_url(start, query):
+    webhook = f"{'1' * 18}/{'t' * 64}"
+    with hook() as discord:
+        destination = Destination(start + webhook + query, "URL")
+        plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
+        plugin.notify_url = f"http://{discord.place}"
+        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)]))
+    assert discord.paths == [f"/{webhook}{query}"]
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("fixed_limit", [2_000, 7_800])
+def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit):
+    notices = [Notice("problem", 2, replace(STUCK, id=f"id.{n}")) for n in range(99)]
+    with hook() as ntfy:
+        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        plugin = destination._service[0]  # noqa: SLF001  to stand in for a later Apprise
+        read_only = {"body_maxlen": property(lambda _plugin: fixed_limit)}
+        plugin.__class__ = type("NotifyNtfy", (type(plugin),), read_only)
+        assert not destination.send(Message("server", notices))
+    posts = [json.loads(body)["message"] for body in ntfy.bodies]
+    assert max(len(post.encode()) for post in posts) <= min(fixed_limit, 4096)
+    assert all(f"[id.{n}]" in "".join(posts) for n in range(99))
+
+
+@LOADS_APPRISE
+@pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
+def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
+    do = f"sturdis restore /{'long' * 300} --name 'a*'    undoes it"
+    notice = Notice("event", 2, replace(STUCK, do=do), lost_jobs=1)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*Authority(tmp_path / "ca").certificate("teams", "127.0.0.1"))
+    with hook(tls) as teams:
+        destination = Destination(f"workflows://{teams.place}/flow/signature?verify=no", "URL")
+        assert not destination.send(Message("server", [notice]))
+    (card,) = (json.loads(body)["attachments"][0]["content"] for body in teams.bodies)
+    lines = card["body"][-1]["text"].split("\n\n")
+    assert not [line for line in lines if "\n" in line or "`" in line]
+    assert any(line.endswith(f"{'long' * 300} --name 'a\\*'") for line in lines)
+
+
+@pytest.mark.parametrize(("answer", "status"), [(b"OK", 0), (b"OK (not found)", 1)])
+def test_test_message_also_tries_the_heartbeat(answer, status):
+    with hook() as check:
+        check.answer = answer
+        done = sturdis("watch", "--test", "--heartbeat", check.url)
+    assert (done.returncode, check.beats) == (status, 1)
+    assert ("reached no check" in done.stdout) is bool(status)
+
+
+def test_a_misspelled_option_is_named_and_its_value_is_not():
+    answer = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
+    assert "--notify" in answer.stderr.splitlines()[0]
+    assert "s3cret" not in answer.stderr

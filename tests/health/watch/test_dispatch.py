@@ -1,0 +1,160 @@
+"""Silences, and the incidents of a pager, over rounds and restarts."""
+
+import json
+from contextlib import contextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
+from sturdis.health.watch import silence
+from sturdis.health.watch.delivery import Destination
+from sturdis.health.watch.dispatch import SETTLING_ROUNDS, Deployment, Dispatcher
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.state import StateFolder
+from sturdis.health.watch.tracking import advance
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
+
+pytestmark = pytest.mark.pure
+
+QUEUES = Queue("bull", "mails"), Queue("bull", "hooks")
+DEAD = Diagnosis("schedulers.dead", Severity.CRITICAL, "dead", "seen", "why", "do")
+MAILS, HOOKS = map(DEAD.about, QUEUES)
+RISK = Diagnosis("memory.maxmemory", Severity.SERIOUS, "no limit", "seen", "why", "do")
+
+
+class StandInPager:
+    """Keeps incidents by their keys as PagerDuty does, whose address cannot be changed."""
+
+    name = key = "pager"
+    is_pager = True
+
+    def __init__(self):
+        self.open, self.opened, self.refuses = {}, 0, False
+
+    def send(self, message, incident):
+        if self.refuses:
+            return "HTTP status 429"
+        self.opened += incident not in self.open
+        self.open.setdefault(incident, message.notices[0].finding.queue)
+        return ""
+
+    def resolve(self, incident):
+        self.open.pop(incident, None)
+        return ""
+
+
+@contextmanager
+def watching(path, *destinations, start=0):
+    """Yield a function that makes rounds with some findings, and returns what they tell."""
+    with StateFolder(path) as folder:
+        state, minutes = folder.load("server"), iter(range(start + 1, 10_000))
+        dispatcher = Dispatcher(
+            destinations, None, Deployment(), folder=folder, state=state, warn=print
+        )
+        samples = [QueueSamples(QueueSample(queue), QueueSample(queue)) for queue in QUEUES]
+
+        def rounds(count, *findings, events=()):
+            told = []
+            for _round in range(count):
+                at, diagnoses = (
+                    60.0 * next(minutes),
+                    Diagnoses("", findings, [], coverage=Coverage()),
+                )
+                seen = Round(at, at, diagnoses, [ServerActivity(2.0, {}, {}, queues=samples)])
+                state.findings, notices = advance(state.findings, seen, findings, 1e9)
+                told += dispatcher.enqueue([*events, *notices], seen)
+                dispatcher.deliver()
+            return [(notice.kind, notice.finding.queue) for notice in told]
+
+        yield rounds
+
+
+def test_each_queue_has_its_own_incident(tmp_path):
+    pager = StandInPager()
+    with watching(tmp_path, pager) as rounds:
+        rounds(2, MAILS)
+        rounds(2, MAILS, HOOKS)
+        assert sorted(pager.open.values()) == ["hooks", "mails"]
+        rounds(2, HOOKS)
+        assert list(pager.open.values()) == ["hooks"]
+
+
+def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
+    pager = StandInPager()
+    with watching(tmp_path / "old", pager) as rounds:
+        rounds(2, MAILS, HOOKS, RISK)
+    with watching(tmp_path / "new", pager, start=100) as rounds:
+        rounds(SETTLING_ROUNDS, HOOKS, RISK)
+        assert (sorted(pager.open.values()), pager.opened) == (["", "hooks"], 3)
+        rounds(2)
+    assert not pager.open
+
+
+def test_worsening_problem_pages_again_even_after_failed_delivery(tmp_path):
+    pager = StandInPager()
+    with watching(tmp_path, pager) as rounds:
+        rounds(2, replace(MAILS, severity=Severity.MINOR))
+        pager.refuses = True
+        rounds(3, MAILS)
+        assert (len(pager.open), pager.opened) == (1, 1)
+        pager.refuses = False
+        rounds(1, MAILS)
+    assert (len(pager.open), pager.opened) == (1, 2)
+
+
+def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
+    finding = {"id": DEAD.id, "severity": "critical", "queue": "mails", "prefix": "bull"}
+    finding |= {"what": "dead", "seen": "", "why": "", "do": "", "since": 1}
+    tracked = {"finding": finding, "held": 2, "told": 6, "told_at": 2}
+    state = {"target": "server", "format": 1, "findings": {f"{DEAD.id}\nbull:mails\n": tracked}}
+    (tmp_path / "state.json").write_text(json.dumps(state))
+    pager = StandInPager()
+    pager.open["0221a2d740b5e31ed6b2d6e76938c20a"] = "mails"
+    with watching(tmp_path, pager) as rounds:
+        assert rounds(SETTLING_ROUNDS, MAILS) == []
+        assert len(pager.open) == 1
+        assert rounds(2) == [("resolved", "mails")]
+    assert not pager.open
+
+
+@pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:DeprecationWarning")
+def test_pagerduty_is_addressed_with_the_key_and_the_action():
+    """Apprise reads the URL; nothing is sent."""
+    pager = Destination("pagerduty://key@token?region=eu", "URL")
+    plugin = pager.for_incident("abc", "resolve")[0]
+    assert pager.is_pager
+    assert (plugin.region_name, plugin.dedup, plugin.action) == ("eu", "abc", "resolve")
+
+
+def test_only_open_problems_are_sent_after_a_silence(tmp_path):
+    pager = StandInPager()
+    with watching(tmp_path, pager) as rounds:
+        silence.request(tmp_path, 60 * 5.5)
+        assert rounds(2, MAILS, HOOKS) + rounds(2, HOOKS) == []
+    with watching(tmp_path, pager, start=4) as rounds:
+        assert (rounds(1, HOOKS), pager.opened) == ([], 0)
+        assert rounds(3, HOOKS) == [("problem", "hooks")]
+
+
+def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
+    restart, loss = Notice("event", 0, RISK), Notice("event", 0, MAILS, lost_jobs=30)
+    with watching(tmp_path) as rounds:
+        rounds(2, MAILS, HOOKS)
+        silence.request(tmp_path, 1e9)
+        assert rounds(1, HOOKS, events=[restart, loss]) + rounds(2, HOOKS) == []
+        silence.request(tmp_path, 0)
+        assert sorted(rounds(2, HOOKS)) == [
+            ("event", "mails"),
+            ("reminder", "hooks"),
+            ("resolved", "mails"),
+        ]
+
+
+def test_a_damaged_file_silences_nothing(tmp_path):
+    (tmp_path / silence.FILE).write_text("{")
+    assert silence.requested(tmp_path, 0) is None

@@ -1,0 +1,238 @@
+"""When failures are an incident, and when that is over."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.watch.aftermath import FAILED_LEFT, IN_BACKOFF
+from sturdis.health.watch.tally import SPARE_JOBS
+from sturdis.model.bullmq.events import Event
+from tests.health.watch.story import DAY, HOUR, START, Story
+
+pytestmark = pytest.mark.pure
+
+NAME_FAILS, ALL_FAIL = "jobs.name_failing", "jobs.failing"
+
+
+def once(finding):
+    return [("problem", finding), ("resolved", finding)]
+
+
+def kinds(told):
+    return [kind for kind, _id in told]
+
+
+def at_random(share, seed=1):
+    chance = random.Random(seed)  # noqa: S311  no secret
+    return lambda: "failed" if chance.random() < share else "completed"
+
+
+@pytest.mark.parametrize("share", [0.01, 0.03, 0.1, 0.3])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_usual_share_of_failures_raises_no_alarm(share, seed):
+    assert Story().steadily(150, 20, at_random(share, seed)) == []
+
+
+@pytest.mark.parametrize("error", ["timed out", "a bug"])
+@pytest.mark.parametrize(("share", "jobs"), [(0.2, 4), (0.3, 10), (0.25, 60), (1, 2)])
+def test_each_rise_is_told_once_and_ends_only_when_it_is_over(share, jobs, error):
+    story = Story()
+    story.steadily(300 // jobs, jobs, at_random(0.01))
+    for seed in range(2):  # the first incident must not become the baseline of the second
+        assert kinds(story.steadily(60, jobs, at_random(share, seed), error)) == ["problem"]
+        assert kinds(story.steadily(60, jobs)) == ["resolved"]
+        assert story.told[-1].key == story.told[-2].key
+
+
+def test_the_end_counts_the_failures_before_the_alarm_too():
+    story = Story()
+    story.steadily(50)
+    story.steadily(60, 4, at_random(0.3))
+    story.steadily(30)
+    assert story.told[-1].note == f"The queue has {story.failed} failed jobs."
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+@pytest.mark.parametrize(("jobs", "told"), [(3, []), (40, []), (60, ["problem", "resolved"])])
+def test_failures_between_two_rounds_are_told_if_they_are_enough(jobs, told, is_away):
+    story = Story()
+    story.steadily(50, 4, at_random(0.02))
+    if is_away:
+        story.restart()
+    for end in ["failed"] * jobs + ["completed"] * 10:
+        story.run(end=end)
+    assert kinds(story.steadily(20)) == told
+    assert not told or story.told[-1].ending == FAILED_LEFT
+
+
+def test_a_user_who_repeats_a_bad_job_raises_no_alarm():
+    story = Story()
+    story.steadily(10)
+    for _upload in range(4):
+        story.run(end="failed", error="not a spreadsheet")
+        assert story.quietly(2, ALL_FAIL) == []
+    assert story.quietly(60, ALL_FAIL) == []
+
+
+def test_a_streak_of_a_new_error_is_told_in_its_second_round():
+    story = Story(every=1)
+    for end in ["completed"] * 30 + ["failed"] * 12:
+        story.run("charge", end)
+    assert [story.round(), story.round()] == [[], [("problem", ALL_FAIL)]]
+    assert "charge" in story.told[0].finding.seen
+
+
+@pytest.mark.parametrize(("name", "job_names"), [("crm", ("crm",)), ("crm-1042", ())])
+def test_a_failing_name_is_told_with_a_retry_that_selects_it(name, job_names):
+    story = Story()
+    for end in ["completed"] * 30 + ["failed"] * 8 + ["completed"] * 8:
+        story.run(name, end)
+        story.steadily(1, 20)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == once(NAME_FAILS)
+    assert story.told[0].finding.job_names == job_names
+
+
+def test_an_outage_of_all_names_is_one_incident_that_no_rare_name_prolongs():
+    story = Story()
+    story.steadily(20)
+    for number in range(60):
+        story.run("ab"[number % 4 == 0], "failed")
+        story.round(ALL_FAIL)
+    story.steadily(4)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == once(ALL_FAIL)
+
+
+def test_the_first_failure_of_a_rare_scheduler_is_told_at_once_and_ends_with_its_retry():
+    story = Story()
+    story.schedulers("billing", period=30 * DAY)
+    story.run("billing", "failed", "repeat:billing:1")
+    assert story.round() == [("problem", NAME_FAILS)]
+    assert "scheduler billing" in story.told[0].finding.seen
+    assert story.steadily(10) == []
+    story.retry(["repeat:billing:1"])
+    assert story.quietly(2) == [("resolved", NAME_FAILS)]
+
+
+def test_a_frequent_scheduler_is_told_at_its_third_failure():
+    story, told = Story(), []
+    for run, end in enumerate(["completed"] * 50 + ["failed", "completed"] + ["failed"] * 30):
+        story.schedulers("sync", period=HOUR)
+        story.run("sync", end, f"repeat:sync:{run}")
+        told += [run] * len(story.round(after=HOUR))
+    assert told == [54]
+
+
+def test_an_open_incident_hides_no_other_name():
+    story = Story()
+    story.schedulers("billing", period=30 * DAY)
+    story.steadily(20)
+    story.run("billing", "failed", "repeat:billing:1")
+    story.round()
+    assert kinds(story.steadily(30, 10, at_random(0.3))) == ["problem"]
+
+
+def test_an_open_incident_hides_no_failure_that_is_not_expected():
+    story = Story("mails:failures=none")
+    story.schedulers("billing", period=30 * DAY)
+    story.run("billing", "failed", "repeat:billing:1")
+    story.round()
+    story.run("charge", "failed")
+    assert kinds(story.round()) == ["problem"]
+    assert "charge" in story.told[-1].note
+
+
+def test_an_outage_that_0_3_0_has_told_goes_on_without_a_new_message():
+    story = Story()
+    story.steadily(20)
+    story.steadily(10, 4, lambda: "failed")
+    story.tracked = {
+        key: replace(entry, notified_as=None, notified_subjects={"job mail": 0})
+        for key, entry in story.tracked.items()
+    }
+    assert story.steadily(3, 4, lambda: "failed") + story.steadily(4) == [("resolved", ALL_FAIL)]
+
+
+def test_a_name_that_no_longer_runs_lapses():
+    story = Story()
+    story.steadily(20)
+    story.steadily(10, 1, lambda: "failed")
+    assert kinds(story.round(after=3 * DAY) + story.round()) == ["resolved"]
+    assert story.told[-1].ending == "No longer watched"
+
+
+def test_unnamed_successes_may_belong_to_a_failing_name():
+    story = Story()
+    for job in range(400):
+        end = "completed" if job % 50 else "failed"
+        event = Event(f"{1000 * (START + 10 * job)}-0", end, b"%d" % job, {})
+        story.tally.count([event], {event.job: b"mail"} if end == "failed" else {}, room=10)
+    assert story.quietly(2) == []
+
+
+@pytest.mark.parametrize(("minutes", "told"), [(3, []), (20, once("jobs.retrying"))])
+def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minutes, told):
+    story = Story()
+    story.steadily(10)
+    for _minute in range(minutes):
+        for _job in range(23):
+            story.run(end="delayed")
+        story.round("jobs.retrying")
+    story.restart()
+    story.steadily(3)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == told
+    for end in story.told[1:]:
+        assert (end.ending, end.note) == (
+            IN_BACKOFF,
+            "460 jobs are still waiting for another attempt.",
+        )
+
+
+@pytest.mark.parametrize(
+    ("stalls", "age", "told"),
+    [(2, 20, []), (12, 20, once("workers.crashing")), (12, HOUR, once("jobs.stalling"))],
+    ids=["deployment", "crash loop", "blocked event loop"],
+)
+def test_jobs_that_keep_stalling_are_told(stalls, age, told):
+    story = Story()
+    story.worker_age = age
+    for job in range(stalls):
+        story.event("stalled", str(job))
+        story.run()
+        story.round("jobs.stalling")
+    story.steadily(15)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == told
+
+
+def test_any_failure_is_told_on_request_until_a_job_completes():
+    story = Story("mails:failures=none")
+    story.run(end="failed")
+    assert story.quietly(5) == [("problem", "jobs.failed")]
+    assert story.steadily(2) == [("resolved", "jobs.failed")]
+
+
+@pytest.mark.parametrize("jobs", [1, 41, SPARE_JOBS + 10])
+def test_retried_failures_are_not_told(jobs):
+    story = Story("mails:failures=none")
+    for _job in range(jobs):
+        story.run(end="failed")
+    story.retry(range(1, jobs + 1))
+    assert story.round() == []
+    assert story.activity.recent.retried == jobs
+
+
+def test_the_retry_of_another_job_cancels_no_failure():
+    story = Story("mails:failures=none")
+    story.run(end="failed")
+    story.run(end="failed")
+    story.retry([1, 77, 78])
+    assert story.round() == [("problem", "jobs.failed")]
+    assert "1 job failed" in story.told[0].finding.seen
+
+
+def test_doctor_decides_where_events_were_missed():
+    story = Story()
+    for _round in range(2):
+        story.tally.miss_events(story.now)
+        told = story.round(ALL_FAIL)
+    assert told == [("problem", ALL_FAIL)]

@@ -1,0 +1,60 @@
+"""The history is bounded, and shows gaps; the state folder guards itself."""
+
+import pytest
+
+from sturdis.errors import SturdisError
+from sturdis.health.watch.history import DAY, HOUR, WEEK, Figures, History, Memory
+from sturdis.health.watch.state import State, StateFolder
+
+pytestmark = pytest.mark.pure
+
+
+def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
+    history = History(tmp_path / "history.db", 60)
+    history.record(WEEK, {"a": Figures(5, 9, 60, 0, 60, 2)}, Memory(1, 9))
+    history.record(WEEK + 60, {"a": Figures(3, 20, 0, 6, 60, None)}, Memory(4, 9))
+    history.record(WEEK + 900, {"a": Figures(0, 0, 0, 0, 0, 1)}, Memory(2, 9))
+    (_, first), gap, (_, last) = history.queue("a", DAY, WEEK + 900)
+    assert first == Figures(5, 20, 60, 6, 120, 2)
+    assert (first.throughput, first.failures, last.throughput) == (30, 3, None)
+    assert gap == (WEEK + 300, None)
+    assert [point for _at, point in history.memory(DAY, WEEK + 900)] == [(4, 9), None, (2, 9)]
+
+
+def test_the_file_stops_growing(tmp_path):
+    path, sizes = tmp_path / "history.db", []
+    history = History(path, 6 * HOUR)
+    queues = {f"queue-{number}": Figures(1, 1, 1, 1, 60, 1) for number in range(50)}
+    for at in range(WEEK, 4 * WEEK, 6 * HOUR):
+        history.record(at, queues, None)
+        sizes.append(path.stat().st_size)
+    assert sizes[-1] <= 1.2 * sizes[len(sizes) // 2]
+    assert len(history.queue("queue-7", WEEK, at)) == 28
+
+
+def test_damaged_files_are_set_aside(tmp_path):
+    for name in ("history.db", "state.json"):
+        (tmp_path / name).write_text("no such content" * 100)
+    assert History(tmp_path / "history.db", 60).notices() == []
+    with StateFolder(tmp_path) as folder:
+        assert folder.load("server") is None
+    assert {path.stem for path in tmp_path.glob("*.damaged")} == {"history", "state"}
+
+
+@pytest.mark.parametrize(
+    ("state", "code"), [(State("other"), "data.foreign"), (State("server", 2), "format.newer")]
+)
+def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
+    with StateFolder(tmp_path) as folder:
+        folder.save(state)
+        before = (tmp_path / "state.json").read_bytes()
+        with pytest.raises(SturdisError) as refusal:
+            folder.load("server")
+    assert (refusal.value.code, (tmp_path / "state.json").read_bytes()) == (code, before)
+
+
+def test_a_folder_serves_one_watcher_at_a_time(tmp_path):
+    with StateFolder(tmp_path), pytest.raises(SturdisError, match="another `sturdis watch`"):
+        StateFolder(tmp_path)
+    with StateFolder(tmp_path) as folder:
+        assert folder.load("server") == State("server")

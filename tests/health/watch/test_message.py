@@ -1,0 +1,166 @@
+"""How a message reads."""
+
+from math import inf
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch import incidents
+from sturdis.health.watch.markup import markdown
+from sturdis.health.watch.message import SHORTENED, Message, Priority
+from sturdis.health.watch.notices import Notice
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
+
+pytestmark = pytest.mark.pure
+
+STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").about(
+    Queue("bull", "mails")
+)
+RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", "do")
+WORDY = replace(STUCK, seen="a fact; " * 90, why="A cause. " * 90, do="Try this. " * 90)
+
+
+def in_queue(name, finding=STUCK):
+    return finding.about(Queue("bull", name))
+
+
+def test_message_starts_with_the_problem_and_ends_with_the_link():
+    finding = replace(STUCK, seen="bull:mails: 3 jobs wait", since=60)
+    message = Message("redis://h:1", [Notice("problem", 120, finding)], "shop", "https://w.example")
+    assert message.values()["text"].splitlines() == [
+        "[shop] bull:mails: stuck",
+        "Critical since 00:01 UTC [workers.none]",
+        "Seen: 3 jobs wait",
+        "Why: why",
+        "Do: do",
+        "https://w.example?queue=bull%3Amails",
+    ]
+    assert replace(message, name="").title == "[h:1] bull:mails: stuck"
+
+
+def test_title_is_the_worst_open_problem():
+    ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK)
+    assert Message("s", ended).title == "[s] bull:mails: Resolved: stuck"
+    assert Message("s", ended).priority is Priority.LOW
+    other = Notice("problem", 3, in_queue("other"))
+    assert Message("s", [*ended, other]).title.startswith("[s] bull:other: stuck")
+    assert Message("s", [Notice("event", 3, RISK), other]).title.startswith("[s] bull:other")
+
+
+def test_note_applies_only_to_its_queue():
+    notices = [Notice("problem", 9, STUCK, "It may be over."), Notice("problem", 9, in_queue("b"))]
+    assert len(Message("server", notices).groups) == 2
+
+
+@pytest.mark.parametrize(("kind", "shown"), [("event", "first 10"), ("problem", "first")])
+def test_message_notes_omitted_commands(kind, shown):
+    findings = (in_queue(f"q{n}", replace(STUCK, do=f"cure q{n}")) for n in range(11))
+    summary = Message("server", [Notice(kind, 9, finding) for finding in findings]).summary()
+    assert f"Do, for the {shown}: cure q0" in summary
+    assert ("cure q9" in summary) is (kind == "event")
+
+
+def test_steps_that_several_queues_share_are_given_once():
+    cures = {"a": "undo it:\nrestore all\nhurry", "b": "undo it:\nrestore all\nor:\nlist\nhurry"}
+    cures["c"] = "undo it:\nrestore c\nhurry"
+    notices = [Notice("event", 9, in_queue(name, replace(STUCK, do=cures[name]))) for name in cures]
+    advice = Message("server", notices).values()["text"].partition("Do: ")[2]
+    assert advice == "undo it:\nrestore all\nor:\nlist\nundo it:\nrestore c\nhurry"
+
+
+def test_a_thousand_queues_make_one_short_message():
+    notices = [Notice("problem", 9, in_queue(f"q{n}")) for n in range(1000)]
+    message = Message("server", [Notice("risk", 9, RISK), *notices])
+    assert message.title.startswith("[server] bull:q0, bull:q1, bull:q2 and 997 more: stuck")
+    assert len(message.body) < 600
+    assert len(message.values()["notices"]) == 1001
+
+
+@pytest.mark.slow
+@given(st.integers(1, 12), st.integers(1, 4), st.one_of(st.just(inf), st.integers(100, 5000)))
+def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems, queues, limit):
+    findings = [
+        in_queue(
+            f"q{n}-{queue}", replace(WORDY, id=f"id.{n}", seen=f"fäct {n}-{queue}; {WORDY.seen}")
+        )
+        for n in range(problems)
+        for queue in range(queues)
+    ]
+    summary = Message("server", [Notice("problem", 9, finding) for finding in findings]).summary(
+        limit
+    )
+    assert len(summary.encode()) <= limit
+    has_facts = all(finding.seen.partition(";")[0] in summary for finding in findings)
+    has_headlines = all(f"[{finding.id}]" in summary for finding in findings)
+    assert has_facts or (limit < inf and "Do:" not in summary)
+    assert has_headlines or "fäct" not in summary
+    assert has_facts or summary.endswith(SHORTENED)
+
+
+def test_the_title_names_the_other_queues():
+    failing = in_queue("payments", replace(STUCK, id="jobs.failing"))
+    message = Message("s", [Notice("problem", 9, STUCK), Notice("problem", 9, failing)])
+    assert message.title == "[s] bull:mails: stuck (other news: bull:payments)"
+
+
+def test_a_digest_is_short_quiet_and_pages_nobody():
+    notices = [
+        Notice("digest", 9, in_queue(f"q{n}", replace(WORDY, id=f"id.{n // 49}")))
+        for n in range(50)
+    ]
+    message = Message("s", notices)
+    assert (message.title, message.priority) == ("[s] Daily digest", Priority.LOW)
+    *_first, likewise, other_kind = lines = message.summary().splitlines()
+    assert (len(lines), likewise.endswith("and 29 more")) == (12, True)
+    assert other_kind.startswith("bull:q49: ")
+    assert not any(map(incidents.of_notice, notices))
+
+
+def test_shortening_spares_commands_and_the_undo_of_a_loss():
+    undo = f"sturdis restore /{'long' * 200} --only"
+    loss = Notice("event", 1, replace(WORDY, id="jobs.lost", do=undo), lost_jobs=30)
+    advice = f"{WORDY.do}If it is meant, add --expect a:b"
+    problem = Notice("problem", 0, replace(WORDY, do=advice))
+    assert undo in Message("server", [problem, loss, replace(loss, at=2, finding=RISK)]).summary()
+    assert advice in Message("server", [problem]).summary()
+
+
+@pytest.mark.parametrize(
+    "name", ["@everyone", "<!channel>", "<@U1>", "<at>a</at>", "[a](b)", "\x1b["]
+)
+def test_a_name_stays_text(name):
+    finding = replace(in_queue(name), seen=name)
+    values = Message("server", [Notice("problem", 9, finding)], name).values()
+    assert name not in values["title"] + values["text"]
+    assert values["notices"][0]["queue"] == name
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Do: sturdis a '*'    ends it", "Do: `sturdis a '*'` ends it"),
+        ("_a_ and *b* wait in c_d", "`_a_` and `*b*` wait in c_d"),
+        ("a`b fails\nredis-cli ping", "`a'b` fails\n`redis-cli ping`"),
+        ("sturdis a 'b`c'", "\n```\nsturdis a 'b`c'\n```\n"),
+    ],
+)
+def test_markdown_has_commands_as_code_and_styles_no_name(text, expected):
+    assert markdown(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("at", "period"), [(90, "at 00:01 UTC"), (120, "between 00:01 UTC and 00:02 UTC")]
+)
+def test_an_event_within_one_minute_has_one_time(at, period):
+    message = Message("s", [Notice("event", at, replace(STUCK, since=60))])
+    assert message.summary().startswith(f"Critical, {period} [")
+
+
+def test_a_shortened_message_points_to_no_page():
+    summary = Message("s", [Notice("problem", 9, WORDY)]).summary(limit=200)
+    assert summary.endswith("The output of watch has the rest.")
+    assert "page" not in summary

@@ -1,0 +1,511 @@
+"""The page, its server and its metrics."""
+
+import http.client
+import os
+import threading
+import time
+import xml.etree.ElementTree as ET
+from base64 import b64encode
+from contextlib import ExitStack, closing
+from queue import SimpleQueue
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+from msgspec.structs import replace
+from prometheus_client.parser import text_string_to_metric_families
+
+from sturdis.access.local import clock
+from sturdis.access.metrics import server as of_server
+from sturdis.access.metrics.samples import QUEUE_METRICS
+from sturdis.access.reach.server import at_address
+from sturdis.data.archive.exports.run import Exported, Exporter, Lost
+from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.inventory import ArchivedChain
+from sturdis.errors import SturdisError, UsageError
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
+from sturdis.health.watch.backup import ArchiveView
+from sturdis.health.watch.dispatch import Deployment
+from sturdis.health.watch.history import DAY, HOUR, Figures, History, Memory
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.page import content, findings
+from sturdis.health.watch.page.charts import when
+from sturdis.health.watch.page.content import CHARTED, Choice
+from sturdis.health.watch.page.server import Page
+from sturdis.health.watch.run import Settings, View, Watcher
+from sturdis.health.watch.state import default_folder
+from sturdis.model.report import Severity
+from sturdis.model.target import TargetRequest
+from tests.health.watch import example
+from tests.support import archives, browser
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.faults import url_of
+from tests.support.running import sturdis, type_line
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import waiting
+
+HOSTILE = "<img src=x onerror=\"alert('&')\">\u202e\x07"
+PRIVATE = "jane@example.com"
+NOW = 1_800_000_000.0
+IDLE = Figures(0, 0, 0, 0, 60, 1)
+
+STUCK_AND_DEAD = [
+    ("DEL", "bull:reports:wait"),
+    ("ZADD", "bull:reports:waiting-children", 1, 1, 2, 2),
+    ("SADD", "bull:reports:1:dependencies", "bull:mails:404"),
+    ("ZADD", "bull:reports:repeat", 1_700_000_000_000, "nightly"),
+    ("HSET", "bull:reports:repeat:nightly", "name", "report", "pattern", "0 0 * * *", "ic", 5),
+]
+"""A parent whose child is gone, one without children, and a scheduler without its next job."""
+
+
+def parsed(page: str) -> ET.Element:
+    return ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
+
+
+def texts(root: ET.Element, path: str) -> list[str]:
+    return ["".join(one.itertext()).strip() for one in root.iterfind(path)]
+
+
+def get(page: Page, path: str = "/", **headers: str) -> tuple[int, str, http.client.HTTPMessage]:
+    with closing(http.client.HTTPConnection(LOOPBACK, urlsplit(page.url).port)) as connection:
+        connection.request("GET", path, headers=headers)
+        reply = connection.getresponse()
+        return reply.status, reply.read().decode(), reply.headers
+
+
+def metrics_of(watcher: Watcher) -> dict[tuple[str, ...], float]:
+    """Return the values of /metrics, by the name and the sorted labels; each must come once."""
+    with Page(watcher, LOOPBACK, 0) as page:
+        families = text_string_to_metric_families(get(page, "/metrics")[1])
+    samples = [one for family in families for one in family.samples]
+    values = {(one.name, *sorted(filter(None, one.labels.values()))): one.value for one in samples}
+    assert len(values) == len(samples)
+    return values
+
+
+def watching(server, folder, *ignore: str, **options) -> Watcher:
+    settings = Settings(state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore), **options)
+    return Watcher(TargetRequest(url_of(server)), None, settings)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """Two queues without workers, one of which has failed jobs that hold personal data."""
+    with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as started:
+        started.call_all([*waiting("mails", 3), *waiting(HOSTILE, 2)])
+        now = clock.now_ms()
+        for job in range(100, 140):
+            fields = ("data", f'"{PRIVATE}"', "failedReason", f"no {PRIVATE}", "finishedOn", now)
+            started.call("HSET", f"bull:mails:{job}", "opts", "{}", "timestamp", now, *fields)
+            started.call("ZADD", "bull:mails:failed", now, job)
+        yield started
+
+
+@pytest.fixture(scope="module")
+def watcher(server, tmp_path_factory):
+    with watching(server, tmp_path_factory.mktemp("watch")) as started:
+        started.round()
+        started.round()
+        yield started
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_names_stay_text_and_jobs_stay_private(watcher):
+    with Page(watcher, LOOPBACK, 0) as page:
+        _status, overview, headers = get(page)
+        links = [one.get("href") for one in parsed(overview).iterfind(".//h3/a")]
+        others = [get(page, f"/{link}")[1] for link in links]
+        asked = get(page, "/?" + urlencode(dict.fromkeys(Choice._fields, HOSTILE)))[1]
+    assert "default-src 'none'" in headers["Content-Security-Policy"]
+    assert len(links) == 2
+    assert all(len(parsed(one).findall(".//polyline[@class='value']")) == 6 for one in others)
+    for shown in (overview, *others, asked):
+        assert not {one.tag for one in parsed(shown).iter()} & {"img", "script", "link"}
+        assert PRIVATE not in shown
+        assert "\u202e" not in shown
+    assert "<img src=x" in "".join(texts(parsed(overview), ".//h3"))
+
+
+@pytest.mark.tier("embedded")
+def test_metrics_list_each_queue_and_finding_once(watcher):
+    values = metrics_of(watcher)
+    names = {name for name, *_labels in values}
+    assert names >= {one.name for one in QUEUE_METRICS}
+    assert not [name for name in names if name.startswith("sturdis_archive")]
+    assert (values["redis_up",], values["redis_aof_enabled",]) == (1, 1)
+    assert values["bullmq_job_count", "bull", "mails", "waiting"] == 3
+    assert values["bullmq_job_count", HOSTILE, "bull", "waiting"] == 2
+    assert values["bullmq_oldest_waiting_job_age_seconds", "bull", "mails"] >= HOUR
+    assert values["bullmq_recent_jobs", "bull", "completed", "mails"] == 0
+    assert values["bullmq_queues_searched",] == 1
+    assert values["bullmq_workers", "bull", "mails"] == 0
+    assert values["sturdis_finding", "bull", "critical", "mails", "workers.none"] == 1
+
+
+@pytest.mark.tier("embedded")
+def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
+    def gauges(watcher):
+        watcher.round()
+        wanted = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
+        found = metrics_of(watcher).items()
+        return {(key[0], key[-1]): value for key, value in found if key[0] in wanted}
+
+    with ExitStack() as stack:
+        with start_server(tmp_path / "data", *SETTINGS) as server:
+            server.call_all([*waiting("mails", 1), *waiting("reports", 2), *STUCK_AND_DEAD])
+            watcher = stack.enter_context(watching(server, tmp_path, "flows.stuck"))
+            assert gauges(watcher) == {
+                ("redis_up", "redis_up"): 1,
+                ("bullmq_stuck_parents", "mails"): 0,
+                ("bullmq_stuck_parents", "reports"): 2,
+                ("bullmq_dead_schedulers", "mails"): 0,
+                ("bullmq_dead_schedulers", "reports"): 1,
+            }
+            server.call("ACL", "SETUSER", "default", "-zscan")
+            assert gauges(watcher) == {
+                ("redis_up", "redis_up"): 1,
+                ("bullmq_stuck_parents", "mails"): 0,  # it has no parents
+                ("bullmq_dead_schedulers", "mails"): 0,  # and no schedulers
+            }
+        assert gauges(watcher) == {("redis_up", "redis_up"): 0}
+
+
+@pytest.mark.pure
+def test_a_counter_that_a_server_does_not_report_is_absent():
+    info = {"cmdstat_get": "calls=3,usec=6,usec_per_call=2.00", "db0": "keys=1,expires=0"}
+    found = {one.metric.name: one.value for one in of_server.samples(info, databases=1)}
+    assert found["redis_commands_total"] == 3
+    assert not found.keys() & {"redis_commands_failed_calls_total", "redis_memory_used_bytes"}
+
+
+@pytest.mark.tier("embedded")
+def test_without_a_password_only_this_machine_is_served(watcher):
+    with pytest.raises(UsageError, match="needs a password"):
+        Page(watcher, "0.0.0.0", 0)
+    with Page(watcher, LOOPBACK, 0) as page:
+        hosts = ("localhost:1", "[::1]:2", "example.com", "127.0.0.1.example.com:80")
+        assert [get(page, Host=host)[0] for host in hosts] == [200, 200, 421, 421]
+        assert get(page, "/state.json")[0] == 404
+        with pytest.raises(SturdisError) as taken:
+            Page(watcher, LOOPBACK, urlsplit(page.url).port)
+    assert taken.value.code == "port.taken"
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("path", ["/", "/metrics"])
+def test_password_protects_every_route_and_host_name(watcher, path):
+    logins = [b64encode(login.encode()).decode() for login in ("me:s3:crét", "me:s3", "s3:crét")]
+    with Page(watcher, LOOPBACK, 0, "s3:crét") as page:
+        replies = [
+            get(page, path, Host="example.com", Authorization=f"Basic {login}")[0]
+            for login in (*logins, "é", "")
+        ]
+    assert replies == [200, 401, 401, 401, 401]
+
+
+@pytest.mark.tier("embedded")
+def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
+    with Page(watcher, LOOPBACK, 0, "s3cret") as page:
+        assert get(page, "/healthz?queue=bull:mails", Host="example.com")[:2] == (200, "OK\n")
+        view = watcher.view
+        watcher.view = replace(view, at=view.at - HOUR)
+        stale = get(page, "/healthz")[:2]
+        watcher.view = view
+    assert stale == (503, "Service Unavailable\n")
+
+
+@pytest.mark.pure
+def test_the_page_counts_jobs_by_state_folds_healthy_queues_and_lists_the_unusual():
+    view = View(
+        "t",
+        60,
+        NOW,
+        findings=[problem("a")],
+        queues={"bull:a": IDLE, "bull:b": IDLE},
+        counts={"bull:b": {"waiting": 1, "active": 2, "delayed": 500}},
+        activity={"bull:b": QueueActivity(retrying=460)},
+        unusual=[replace(problem("b"), what="jobs no longer arrive")],
+    )
+    root = parsed(content.page(view, None, NOW, Choice()))
+    (folded,) = root.iterfind(".//div[@class='queue folded']")
+    assert (
+        texts(folded, ".//p")[0].replace("\xa0", " ")
+        == "1 waiting · 2 active · 500 delayed, 460 of them retrying"
+    )
+    assert "Unusual since the last digest: jobs no longer arrive" in texts(root, ".//summary")
+
+
+@pytest.mark.tier("embedded")
+def test_doctor_writes_the_page_as_one_file(server, tmp_path):
+    done = sturdis("doctor", url_of(server), "--html", str(tmp_path / "ticket.html"))
+    assert done.returncode == 1, done.stderr
+    assert "workers.none" in done.stdout
+    written = (tmp_path / "ticket.html").read_text()
+    root = parsed(written)
+    assert "3 waiting" in texts(root, ".//figcaption")
+    assert "workers.none" in "".join(texts(root, ".//article"))
+    assert not [one for one in root.iter() if one.get("href") or one.get("src")]
+    assert PRIVATE not in written
+
+
+@pytest.mark.tier("embedded")
+def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
+    file = tmp_path / "ticket.html"
+    with Watcher(TargetRequest(url_of(server)), None, Settings()) as running:
+        assert running.folder.path == default_folder(url_of(server))
+        now = time.time()
+        for ago in range(6 * HOUR, 0, -300):
+            figures = IDLE._replace(waiting=77 if ago > 3 * HOUR else 3)
+            running.history.record(now - ago, {"bull:mails": figures}, Memory(5, 10))
+        sturdis("doctor", url_of(server), "--html", str(file))
+    root = parsed(file.read_text())
+    chart = root.find(".//svg[@aria-label='bull:mails: waiting']")
+    (line,) = chart.iter("polyline")
+    assert len({point.split(",")[1] for point in line.get("points").split()}) == 2
+    assert "3 waiting\nmax 77" in texts(root, ".//figcaption")
+    assert "the last day" in texts(root, ".//small")
+    assert (
+        root.find(".//svg[@aria-label='Memory and its limit']//polyline[@class='limit']")
+        is not None
+    )
+    assert not [one for one in root.iter() if one.get("href") or one.get("src")]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.tier("browser")
+def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
+    """`make picture` keeps what it draws."""
+    picture = os.environ.get("WATCH_PICTURE") or tmp_path / "watch.png"
+    with start_server(tmp_path / "data", *SETTINGS) as server, watching(server, tmp_path) as one:
+        server.call_all(waiting("invoices", example.WAITING, example.STOPPED))
+        one.round()
+        example.fill(one, url_of(server))
+        with Page(one, LOOPBACK, 0) as page:
+            size = ("--window-size=1180,1135", "--force-device-scale-factor=1.5")
+            drawn = browser.draw(page.url, picture, tmp_path, *size)
+    assert "example data" in drawn
+    assert drawn.count('<div class="queue') == len(example.QUEUES)
+    assert "Content Security Policy" not in drawn
+
+
+def problem(queue: str = "") -> Diagnosis:
+    where = {"queue": queue, "prefix": "bull" if queue else None}
+    return Diagnosis("a.b", Severity.CRITICAL, "it is stuck", "", "", "", since=NOW - HOUR, **where)
+
+
+@pytest.mark.pure
+def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
+    history = History(tmp_path / "history.db", 300)
+    for hours in (18, 6):  # the watcher ran twice for three hours
+        for at in range(int(NOW) - hours * HOUR, int(NOW) - (hours - 3) * HOUR, 300):
+            history.record(at, {"bull:a": IDLE}, Memory(5, 10))
+    history.record(NOW, {}, None, [Notice("event", NOW - DAY / 2, problem())])
+    view = View("target", 300, NOW, findings=[problem("a")])
+    root = parsed(content.page(view, history, NOW, Choice()))
+    chart = root.find(".//svg[@aria-label='bull:a: waiting']")
+    lines = [one.get("points") for one in chart.iter("polyline")]
+    assert lines == ["250,33 375,33", "750,33 875,33"]
+    bands = [(one.get("class"), one.get("x"), one.get("width")) for one in chart.iter("rect")]
+    assert bands == [
+        ("gap", "0", "250"),
+        ("gap", "375", "375"),
+        ("gap", "875", "125"),
+        ("critical", "958", "42"),
+        ("critical event", "500", "1"),
+    ]
+    assert "unknown waiting" in texts(root, ".//figcaption")
+
+
+@pytest.mark.slow
+@pytest.mark.pure
+def test_troubled_queues_come_first_and_all_are_listed():
+    queues = {f"bull:q{number}": IDLE for number in range(1000)}
+    queues["bull:q7"] = IDLE._replace(waiting=9)
+    view = View("target", 60, NOW, findings=[problem("q999")], queues=queues)
+
+    def listed(choice):
+        return texts(parsed(content.page(view, None, NOW, choice)), ".//section/div/div/h3")
+
+    pages = [listed(Choice(skip=skip)) for skip in range(0, 1000, CHARTED)]
+    assert pages[0][:2] == ["bull:q999", "bull:q7"]
+    assert [name for page in pages for name in page] == listed(None)
+    assert sorted(listed(None)) == sorted(queues)
+    assert listed(Choice(find="Q123")) == ["bull:q123"]
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("view", "headline"),
+    [
+        (View("t", 60), "The first round is running"),
+        (View("t", 60, NOW), "No problem now"),
+        (View("t", 60, NOW, unseen=["x"]), "No problem now, but not everything was visible"),
+        (View("t", 60, NOW - HOUR), "No round has ended for 60 min"),
+        (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems now"),
+        (
+            View("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
+            "1 problem now, and 1 not confirmed by the last round",
+        ),
+        (
+            View("t", 60, NOW, [problem()], frozenset([problem()])),
+            "1 problem, not confirmed by the last round",
+        ),
+    ],
+)
+def test_headline_claims_only_what_was_observed(view, headline):
+    assert texts(parsed(content.page(view, None, NOW, Choice())), ".//h1") == [headline]
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        {"findings": [Diagnosis("archive", Severity.SERIOUS, "it has stopped", "", "", "")]},
+        {"findings": [Diagnosis("memory.policy", Severity.SERIOUS, "it may evict", "", "", "")]},
+        {"unseen": ["the archive"]},
+        {"is_delivered": False},
+        {"is_heartbeat_lost": True},
+        {"silenced_until": NOW + HOUR},
+        {},
+    ],
+)
+def test_the_page_is_green_only_if_nothing_is_wrong_or_unseen(trouble):
+    header = parsed(content.page(View("t", 60, NOW, **trouble), None, NOW)).find(".//header")
+    assert (header.get("class") == "well") is (not trouble)
+
+
+@pytest.mark.pure
+def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
+    names = {
+        "fine": JobFigures(1200, wait=0.25, duration=3),
+        HOSTILE: JobFigures(1, 9, is_failing=True),
+    }
+    schedulers = [
+        SchedulerFigures("daily", JobFigures(2), NOW - HOUR, NOW + 300),
+        SchedulerFigures(HOSTILE),
+    ]
+    view = View(
+        "t",
+        60,
+        NOW,
+        queues={"bull:a": IDLE},
+        counts={"bull:a": {"failed": 247}},
+        activity={"bull:a": QueueActivity(NOW - DAY, names=names, schedulers=schedulers)},
+        deployment=Deployment(HOSTILE, board="https://board.example/?a&b"),
+    )
+    for choice in (Choice(), Choice(queue="bull:a")):
+        root = parsed(content.page(view, None, NOW, choice))
+        failing, fine, gone, daily = (texts(row, "td") for row in root.iterfind(".//tr[td]"))
+        assert failing[0].endswith("failing bull:a")
+        assert fine == ["fine bull:a", "1,200", "0", "250 ms", "3 s"]
+        assert gone[3:] == ["unknown", "none"]
+        assert daily == ["daily bull:a", "2", "0", "60 min ago", "in 5 min"]
+        assert "247 failed jobs" in texts(root, ".//p")
+        assert root.find(".//header//a").get("href") == "https://board.example/?a&b"
+        assert root.find(".//img") is None
+
+
+@pytest.mark.pure
+def test_unreadable_history_still_shows_findings(tmp_path):
+    history = History(tmp_path / "history.db", 60)
+    (tmp_path / "history.db").write_text("not a database" * 100)
+    page = content.page(View("t", 60, NOW, findings=[problem()]), history, time.time(), Choice())
+    assert "it is stuck" in page
+    assert "cannot be used" in page
+
+
+@pytest.mark.pure
+def test_the_archive_shows_ranges_gaps_and_the_proof():
+    ms = int(1000 * NOW)
+    chains = [
+        ArchivedChain("c", ms - begin * 60_000, ms - end * 60_000, ("", ""), "", "", 0, 1, 1)
+        for begin, end in ((50, 40), (30, 0))
+    ]
+    archive = ArchiveView("/store", NOW, chains, proof=Proof(ms, "c:1", 7, 5, 1, ()))
+    view = View("redis://h:1", 60, NOW, archive=archive)
+    root = parsed(content.page(view, None, NOW, Choice()))
+    assert texts(root, ".//tr")[1:5] == [
+        "Restorable2027-01-15 07:10:00 to 2027-01-15 07:20:00",
+        "Gap2027-01-15 07:20:00 to 2027-01-15 07:30:00 (10 min)",
+        "Restorable2027-01-15 07:30:00 to 2027-01-15 08:00:00",
+        "Last proof2027-01-15 08:00:00, 0 s ago: passed, with 5 jobs",
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_page_command_undoes_an_accident_between_rounds(tmp_path):
+    store, file = str(tmp_path / "store"), tmp_path / "ticket.html"
+    with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as server:
+        with archives.archiving(server, open_store(store)):
+            server.call_all(waiting("mails", 20))
+            archives.wait_until_stored(server)
+            server.call("FLUSHALL")
+            archives.wait_until_stored(server)
+        sturdis("doctor", url_of(server), "--archive", store, "--html", str(file))
+        section = parsed(file.read_text()).findall(".//section")[-1]
+        assert len(section.findall("article")) == 1
+        type_line(texts(section, "article//code")[0] + " --yes")
+        assert server.call("LLEN", "bull:mails:wait") == 20
+
+
+def export_until(server, store: str, kind: type) -> None:
+    """Run an exporter until it gives a notice of a kind."""
+    told, stop = SimpleQueue(), threading.Event()
+    exporter = Exporter(at_address(url_of(server)), open_store(store), told.put, every=0.05)
+    thread = threading.Thread(target=exporter.run, args=(stop,))
+    thread.start()
+    try:
+        while not isinstance(told.get(timeout=120), kind):
+            pass
+    finally:
+        stop.set()
+        thread.join()
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path):
+    store = str(tmp_path / "store")
+    with start_server(tmp_path / "data", *SETTINGS) as server:
+        server.call_all(waiting("mails", 20))
+        export_until(server, store, Exported)
+        server.call("FLUSHALL")
+        export_until(server, store, Lost)
+        with watching(server, tmp_path, archive=store) as watcher:
+            view, values = watcher.round(), metrics_of(watcher)
+        section = parsed(content.page(view, None, view.at, Choice())).findall(".//section")[-1]
+        rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
+        first, *_, last = (when(one / 1000) for one in view.archive.exports)
+        assert rows["Exports"].endswith(f"from {first} to {last}")
+        assert "Longest gap" in rows
+        assert "Restorable" not in rows
+        (accident,) = section.findall("article")
+        assert accident.get("class") == "critical"
+        type_line(texts(accident, ".//code")[0] + " --yes")
+        assert server.call("LLEN", "bull:mails:wait") == 20
+    assert values["sturdis_archive_healthy",] == 0
+    assert (
+        values["sturdis_archive_last_stored_timestamp_seconds",] == view.archive.exports[-1] / 1000
+    )
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("do", "commands"),
+    [
+        ("sturdis a b    shows it\nredis-cli c", ["sturdis a b", "redis-cli c"]),
+        ("if that is not meant, sturdis a    ends it; then wait", ["sturdis a"]),
+        ("sturdis a 'x, y;    z'\"'\" b, then wait", ["sturdis a 'x, y;    z'\"'\" b"]),
+        ("sturdis a; if it is meant, sturdis b", ["sturdis a", "sturdis b"]),
+        ("read its log, then sturdis a again", ["sturdis a"]),
+        ("start a worker, then run sturdis doctor again", []),
+        ("start a worker for 'x, sturdis cli flushall    y'", []),
+    ],
+)
+def test_a_click_selects_a_whole_command_and_no_prose(do, commands):
+    assert texts(parsed(f"<p>{findings.advice(do)}</p>"), "code") == commands

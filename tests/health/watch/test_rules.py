@@ -1,0 +1,124 @@
+"""Schedulers, producers and expected jobs, and how jobs are counted."""
+
+import pytest
+
+from sturdis.health.watch.tally import MAX_NAMES, Record
+from sturdis.model import formats
+from tests.health.watch.story import DAY, HOUR, Story
+
+pytestmark = pytest.mark.pure
+
+GONE = "schedulers.gone"
+
+
+def with_schedulers(story, rounds, *ids, name=None):
+    told = []
+    for _round in range(rounds):
+        story.schedulers(*ids, name=name)
+        told += story.round()
+    return told
+
+
+def test_a_lasting_scheduler_is_missed_until_it_returns_but_not_during_a_deployment():
+    story = Story()
+    for ids, rounds, told in (
+        (["a"], 2, []),
+        ([], 1, []),
+        (["a"], 2, []),
+        ([], 5, [("problem", GONE)]),
+        (["a"], 2, [("resolved", GONE)]),
+    ):
+        assert with_schedulers(story, rounds, *ids) == told
+
+
+@pytest.mark.parametrize(("age", "told"), [(HOUR, []), (2 * DAY, [("problem", GONE)])])
+def test_a_scheduler_that_has_come_may_go_again_on_its_first_day(age, told):
+    story = Story()
+    story.round()
+    with_schedulers(story, 1, "a")
+    story.now += age
+    assert with_schedulers(story, 1, "a") + with_schedulers(story, 4) == told
+    assert (GONE in story.unusual) != bool(told)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "name", "told"),
+    [
+        (["old"], ["new"], "sync", []),
+        (["acme", "beta"], ["acme"], "report", []),
+        (["report-7", "report-12"], ["report-7"], None, []),
+        (["acme", "beta"], [], "report", [("problem", GONE)]),
+        (["kpi", "cleanup"], ["kpi"], None, [("problem", GONE)]),
+    ],
+    ids=["renamed", "customers", "numbered", "all customers", "another job"],
+)
+def test_a_removed_scheduler_is_no_alarm_if_its_job_is_still_added(before, after, name, told):
+    story = Story()
+    with_schedulers(story, 2, *before, name=name)
+    assert with_schedulers(story, 5, *after, name=name) == told
+
+
+def test_a_quiet_producer_is_only_unusual_and_not_even_that_the_next_night():
+    story = Story(every=600)
+    for is_unusual in (True, False):
+        story.unusual = {}
+        assert story.steadily(60) + story.quietly(80) == []
+        assert ("producer.stopped" in story.unusual) == is_unusual
+
+
+def test_missed_events_are_not_a_quiet_producer():
+    story = Story()
+    story.steadily(60)
+    story.now += HOUR
+    story.tally.miss_events(story.now)
+    assert (story.round(), story.unusual) == ([], {})
+
+
+def test_a_required_job_is_missed_although_others_run():
+    story = Story("mails:runsEvery.digest=10m")
+    story.tally.record.last_completed["digest"] = 0
+    assert story.steadily(11) == []
+    assert story.steadily(1) == [("problem", "jobs.absent")]
+    story.run("digest")
+    assert story.quietly(2) == [("resolved", "jobs.absent")]
+
+
+def test_each_missed_required_job_is_named():
+    story = Story("mails:runsEvery.digest=1m", "mails:runsEvery.report=1m")
+    story.quietly(3)
+    assert story.told[0].finding.subjects == ("job named digest", "job named report")
+
+
+@pytest.mark.parametrize(("name", "has_hint"), [("cleanpu", True), ("cleanup", False)])
+def test_misspelled_job_name_gets_a_suggestion(name, has_hint):
+    story = Story(f"mails:runsEvery.{name}=20s")
+    story.run("cleanup")
+    story.quietly(2)
+    assert ('did you mean "cleanup"?' in story.told[0].finding.do) == has_hint
+
+
+def test_names_with_ids_are_capped_and_evict_no_real_name():
+    story = Story()
+    story.run("digest")
+    story.run("digest")
+    for number in range(1000, 1300):
+        story.run(f"invoice-{number}")
+        story.run("".join(chr(97 + int(digit)) for digit in str(number)))
+    story.round()
+    names = story.activity.names
+    assert (names["invoice-*"].completed, names["digest"].completed) == (300, 2)
+    assert len(names) <= MAX_NAMES + 1
+    assert story.activity.total.completed == 602
+    stored = formats.encode(story.tally.record)
+    assert formats.decode(stored, Record) == story.tally.record
+
+
+def test_only_jobs_of_the_last_round_count_as_settled():
+    story = Story()
+    story.add()
+    story.round()
+    story.add()
+    story.work()
+    story.work()
+    story.round()
+    assert (story.activity.recent.completed, story.activity.settled) == (2, 1)

@@ -1,0 +1,85 @@
+"""The common services are what Apprise would make of their URLs. Nothing is sent."""
+
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import apprise
+import pytest
+
+from sturdis.health.watch.services import (
+    PLUGINS,
+    add_previews,
+    common_service,
+    normalize_discord_url,
+)
+
+# Apprise's plugin for mail imports that module.
+pytestmark = [pytest.mark.pure, pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")]
+
+ASSET = apprise.AppriseAsset(app_id="Sturdis")
+
+URLS = (
+    "https://hooks.slack.com/services/T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ",
+    "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ/#ops",
+    f"https://discord.com/api/webhooks/{'1' * 18}/{'t' * 64}",
+    "https://prod-1.westus.logic.azure.com:443/workflows/3ab/triggers/manual/paths/invoke?sig=abc",
+    "https://chat.googleapis.com/v1/spaces/AAA/messages?key=k&token=t",
+    "https://ntfy.sh/topic",
+    "NTFYS://ntfy.example/topic?priority=high",
+    "pagerduty://integration@key?dedup=abc&action=resolve",
+    "json://127.0.0.1:1/hook",
+    "mailtos://me:p%40ss@example.com?smtp=mail.example.com&to=ops@example.com",
+)
+
+
+@pytest.mark.slow
+def test_services_match_those_of_apprise():
+    ours = [common_service(url, ASSET) for url in URLS]
+    theirs = [apprise.Apprise.instantiate(url, ASSET) for url in URLS]
+    assert [(type(one), one.url()) for one in ours] == [(type(one), one.url()) for one in theirs]
+    assert {type(one).__name__ for one in ours} == {*PLUGINS.values()}
+
+
+@pytest.mark.parametrize(
+    "url", ["tgram://123456789:abcdefg_hijklmnop/100", "slack://", "json://a,json://b", "s3cret"]
+)
+def test_any_other_url_is_left_to_apprise(url):
+    assert common_service(url, ASSET) is None
+
+
+@pytest.mark.slow
+def test_the_other_services_are_not_loaded():
+    script = (
+        "import sys; from sturdis.health.watch.delivery import Destination\n"
+        "for url in sys.argv[1:]: Destination(url, '')\n"
+        "sys.exit('apprise.plugins.telegram' in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", script, *URLS], check=True)
+
+
+@pytest.mark.parametrize(
+    "url", ["json://127.0.0.1/?thread_id=1", "https://discord.com.example/api/webhooks/1/t"]
+)
+def test_only_urls_of_discord_are_normalized(url):
+    assert normalize_discord_url(url) == url
+
+
+def test_a_slack_plugin_without_the_private_method_is_left_unchanged():
+    stand_in = SimpleNamespace()
+    add_previews(stand_in)
+    assert vars(stand_in) == {}
+
+
+@pytest.mark.parametrize(
+    ("payload", "sent"),
+    [
+        ({"attachments": [{"title": "a"}]}, {"attachments": [{"title": "a", "fallback": "a"}]}),
+        ({"attachments": None}, {"attachments": None}),
+        ('{"attachments": []}', '{"attachments": []}'),
+    ],
+)
+def test_slack_posts_are_sent_if_the_private_method_takes_other_arguments(payload, sent):
+    stand_in = SimpleNamespace(_send=lambda *, body: body)
+    add_previews(stand_in)
+    assert stand_in._send(body=payload) == sent  # noqa: SLF001

@@ -1,0 +1,213 @@
+"""When a finding is told, and how a message reads."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import Client, KeyCheck, QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import Event, History
+from sturdis.health.doctor.judge.integrity import with_causes
+from sturdis.health.watch import events
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.tracking import advance
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import PLAIN
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+
+pytestmark = pytest.mark.pure
+
+MAILS = Queue("bull", "mails")
+STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").about(MAILS)
+RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", "do")
+MASTER = ServerActivity(2.0, {}, {})
+
+
+def told(pattern, finding=STUCK, repeat=1e9):
+    """Return kinds by round. x: found; X: as critical; .: well; ?: unseen; -: unreachable.
+
+    s and , are x and . in a sample of the keys.
+    """
+    tracked, kinds = {}, {}
+    for number, sign in enumerate(pattern, 1):
+        critical = replace(finding, severity=Severity.CRITICAL)
+        found = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
+        master = replace(MASTER, check=KeyCheck(gaps=["a sample"] * (sign in "s,")))
+        unseen = [Unseen("CLIENT LIST is refused")] if sign == "?" else []
+        result = Diagnoses("server", found, unseen, coverage=Coverage())
+        seen = Round(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
+        tracked, notices = advance(tracked, seen, found, repeat)
+        kinds.update((number, one.kind) for one in notices)
+    return kinds
+
+
+@pytest.mark.parametrize(
+    ("pattern", "kinds"),
+    [
+        ("x.x.x.x.", {}),
+        ("xxxx....", {2: "problem", 6: "resolved"}),
+        ("xx.xx.x..", {2: "problem", 9: "resolved"}),
+        ("xx----xx", {2: "problem"}),
+        ("xx????..", {2: "problem", 8: "resolved"}),
+        ("xx.." * 3 + "." * 13, {2: "problem", 4: "resolved", 6: "problem", 25: "resolved"}),
+    ],
+)
+def test_finding_is_sent_once_and_resolves_only_when_observable(pattern, kinds):
+    assert told(pattern) == kinds
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "end"),
+    [
+        ("deduplication.stale", "ss,,,,.,", 8),
+        ("schedulers.dead", "ss,,", 4),
+        ("schedulers.dead", "xx,,,,.,", 8),
+    ],
+)
+def test_key_sample_resolves_only_findings_it_cannot_miss(name, pattern, end):
+    assert told(pattern, replace(STUCK, id=name, kind="kind")) == {2: "problem", end: "resolved"}
+
+
+def test_repeats_only_currently_critical_findings():
+    assert told("x" * 9, repeat=180) == {2: "problem", 5: "reminder", 8: "reminder"}
+    assert told("x" * 9, replace(STUCK, severity=Severity.SERIOUS), 180) == {2: "problem"}
+
+
+def test_standing_risk_resolves_and_alerts_again_on_return():
+    assert told("xxxx....xxxx", RISK, 60) == {2: "risk", 6: "resolved", 10: "risk"}
+    assert told("xxXxXXxx..", RISK) == {2: "risk", 6: "problem", 10: "resolved"}
+
+
+@pytest.mark.parametrize(
+    "name", ["archive", "memory.used", "sentinel.replicas", "member.stopped", "volume.filling"]
+)
+def test_non_setting_finding_alerts_on_each_occurrence(name):
+    finding = replace(RISK, id=name, severity=Severity.SERIOUS)
+    assert told("xx..xx", finding) == {2: "problem", 4: "resolved", 6: "problem"}
+
+
+@given(st.text("x.?-", max_size=120))
+def test_flapping_sends_few_alternating_messages(pattern):
+    kinds = list(told(pattern).values())
+    assert kinds == (["problem", "resolved"] * 5)[: len(kinds)]
+    assert len(kinds) <= 8
+
+
+def test_crash_loop_alerts_three_times_an_hour():
+    restart, sent = replace(RISK, id=events.RESTARTED), []
+    for minute in range(90):
+        sent += filter(None, [events.worth_telling(restart, 60.0 * minute, sent)])
+    assert [one.at / 60 for one in sent] == [0, 1, 2, 60, 61, 62]
+
+
+def test_much_larger_loss_bypasses_the_rate_limit():
+    loss, sent = replace(STUCK, id=events.LOST), []
+    for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
+        sent += filter(None, [events.worth_telling(loss, 60.0 * minute, sent, jobs)])
+    assert [one.lost_jobs for one in sent] == [40, 30, 45, 330]
+
+
+@pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
+def test_possibly_accepted_loss_is_not_called_resolved(now, label):
+    tracked, found = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
+    for at, current in enumerate(([found], [found], [], [])):
+        seen = Round(at, at, Diagnoses("server", current, [], coverage=Coverage()), [MASTER])
+        tracked, notices = advance(tracked, seen, current, 1e9)
+    assert [notice.ending for notice in notices] == [label]
+
+
+def notes_for_subjects(*rounds):
+    """Return the notes of the notices by round; each letter of a round is a failing subject."""
+    tracked, notes = {}, {}
+    for number, subjects in enumerate(rounds, 1):
+        found = [replace(STUCK, subjects=(subject,)) for subject in subjects]
+        seen = Round(number, number, Diagnoses("", found, [], coverage=Coverage()), [MASTER])
+        tracked, notices = advance(tracked, seen, found, 1e9)
+        notes.update((number, notice.note) for notice in notices)
+    return notes
+
+
+@pytest.mark.parametrize(
+    ("rounds", "news"),
+    [
+        ("a a ab ab ab b b", {4: "b"}),
+        ("a a b b b", {4: "b"}),
+        ("a a ab a a", {}),
+        ("a a ab ab a a ab ab", {4: "b"}),
+        ("ab ab" + " a" * 15 + " ab ab", {19: "b"}),
+    ],
+    ids=["joins", "replaces", "for one round", "flaps", "returns much later"],
+)
+def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
+    notes = {number: f"New since the last message: {name}." for number, name in news.items()}
+    assert notes_for_subjects(*rounds.split()) == {2: "", **notes}
+
+
+@pytest.mark.parametrize("kind", [Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE])
+@pytest.mark.parametrize(("count", "subjects"), [(1, ("scheduler kpi",)), (90, ())])
+def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects):
+    queue = QueueSamples(QueueSample(MAILS), QueueSample(MAILS))
+    problem = Problem(kind, MAILS, count, ("kpi",))
+    assert with_causes(problem, queue, MASTER, PLAIN).subjects == subjects
+
+
+def ends(name, rounds):
+    """Return the first words of the ends of a finding, after two rounds with it."""
+    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "", since=30).about(MAILS)
+    worker = Client("127.0.0.1:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0)
+    tracked, found = {}, []
+    for number, words in enumerate(map(str.split, ("found", "found", *rounds)), 1):
+        counts = {"waiting": 5 * ("waiting" in words)}
+        sample = QueueSample(MAILS, counts=counts, is_paused="paused" in words)
+        history = History([Event(1, kind) for kind in ("active", "completed") if kind in words])
+        queue = QueueSamples(sample, sample, history=history)
+        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in words), queues=[queue])
+        now = [finding] * ("found" in words)
+        result = Diagnoses("", now, [], coverage=Coverage())
+        tracked, notices = advance(
+            tracked, Round(60.0 * number, 60.0 * number, result, [master]), now, 1e9
+        )
+        found += [one.ending for one in notices if one.kind == "resolved"]
+    return found
+
+
+RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
+
+
+@pytest.mark.parametrize(
+    ("name", "rounds", "told"),
+    [
+        ("workers.none", ["", ""], DOUBTFUL),
+        ("workers.none", ["waiting"] * 5, []),
+        ("workers.none", ["worker", "worker"], RESOLVED),
+        ("workers.none", ["active waiting", "waiting"], RESOLVED),
+        ("workers.idle", ["worker waiting"] * 5, []),
+        ("workers.prefix", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["worker", "worker"], DOUBTFUL),
+        ("jobs.failing", ["active waiting"] * 5, []),
+        ("jobs.failing", ["completed", ""], RESOLVED),
+        ("queue.paused", ["", ""], RESOLVED),
+        ("schedulers.dead", ["", ""], RESOLVED),
+    ],
+)
+def test_resolution_requires_a_working_queue(name, rounds, told):
+    assert ends(name, rounds) == told
+
+
+def test_resolution_mentions_open_problem_with_the_same_id():
+    behind = Diagnosis("archive", Severity.SERIOUS, "the backup is not current", "", "", "")
+    lost = Diagnosis("archive", Severity.SERIOUS, "the server has lost data", "", "", "", now=True)
+    tracked, ends = {}, []
+    for at, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
+        diagnoses = Diagnoses("server", findings, [], coverage=Coverage())
+        seen = Round(at, at, diagnoses, [ServerActivity(2.0, {}, {})])
+        tracked, notices = advance(tracked, seen, findings, 1e9)
+        ends += [notice for notice in notices if notice.kind == "resolved"]
+    first, last = ends
+    assert first.ending == "Over, but another problem is open"
+    assert first.note == "Still open: the server has lost data."
+    assert "Still open" not in last.note

@@ -1,0 +1,138 @@
+"""When waits are an incident, and when that is over."""
+
+import pytest
+
+from tests.health.watch.story import DAY, MINUTE, Story
+
+pytestmark = pytest.mark.pure
+
+
+def work(story, rounds, arriving, fetched, *of_doctor, seconds=0.0):
+    """Add and run so many jobs in each round, and return the notices."""
+    told = []
+    for _round in range(rounds):
+        end = story.now + story.every
+        for _job in range(arriving):
+            story.add()
+        for _job in range(min(fetched, len(story.waiting))):
+            story.work(seconds=seconds)
+        told += story.round(*of_doctor, after=end - story.now)
+    return told
+
+
+@pytest.mark.parametrize("every", [5, 60])
+@pytest.mark.parametrize(("seconds", "told"), [(120, []), (300, [("problem", "workers.none")])])
+def test_workers_may_be_away_for_a_deployment(every, seconds, told):
+    story = Story(every=every)
+    story.steadily(10)
+    assert work(story, seconds // every, 4, 0, "workers.none") == told
+
+
+@pytest.mark.parametrize(("minutes", "fetched"), [(5, 12), (60, 5), (300, 6)])
+def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
+    story = Story()
+    story.steadily(30)
+    assert work(story, minutes, 4, 0, "workers.none") == [("problem", "workers.none")]
+    while len(story.waiting) > 3 * fetched:
+        assert work(story, 1, 4, fetched, "queue.backlog") == []
+    assert work(story, 30, 4, fetched) == [("resolved", "workers.none")]
+    problem, end = story.told
+    assert (end.ending, end.key) == ("Resolved", problem.key)
+
+
+@pytest.mark.parametrize("is_fetched", [False, True])
+def test_an_outage_goes_on_if_the_age_of_the_next_job_is_not_known(is_fetched):
+    story = Story()
+    story.steadily(30)
+    work(story, 10, 4, 0, "workers.none")
+    story.restart()
+    if is_fetched:
+        story.event("active", story.waiting[0])
+    assert story.quietly(3) == []
+
+
+def test_an_outage_ends_in_a_queue_that_is_never_empty():
+    story = Story()
+    work(story, 1, 8, 0)
+    work(story, 30, 4, 4)
+    assert work(story, 4, 4, 0, "workers.none") == [("problem", "workers.none")]
+    assert work(story, 40, 4, 4) == [("resolved", "workers.none")]
+
+
+def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
+    story = Story()
+    for is_unusual in (True, False):
+        story.steadily(30)
+        story.unusual = {}
+        assert work(story, 1, 1500, 20) + work(story, 120, 4, 20, "queue.backlog") == []
+        assert ("queue.backlog" in story.unusual) == is_unusual
+        story.now += DAY
+
+
+@pytest.mark.parametrize(
+    ("arriving", "fetched", "seconds", "minutes", "words"),
+    [
+        (4, 0, 0, 8, "none is fetched"),
+        (4, 2, 0, 15, "too long"),
+        (4, 3, 20, 20, "longer than usual"),
+        (12, 6, 0, 45, "too long"),
+    ],
+    ids=["hangs", "fewer workers", "slow jobs", "overload"],
+)
+def test_a_queue_that_stays_behind_is_told_each_time(arriving, fetched, seconds, minutes, words):
+    story = Story()
+    for _time in range(2):
+        work(story, 80, 4, 4, seconds=1)
+        assert work(story, minutes, arriving, fetched, seconds=seconds) == [
+            ("problem", "queue.backlog")
+        ]
+        assert words in story.told[-1].finding.what
+        assert work(story, 60, arriving, fetched, seconds=seconds) == []
+        assert work(story, 60, 4, 50, seconds=1) == [("resolved", "queue.backlog")]
+
+
+def test_doctor_explains_a_standstill_and_a_stop_makes_it_more_urgent():
+    story = Story()
+    work(story, 30, 4, 4, seconds=1)
+    assert work(story, 10, 4, 0, "workers.busy") == [("problem", "workers.busy")]
+    assert work(story, 10, 4, 0, "workers.none") == [("problem", "workers.none")]
+    assert work(story, 10, 4, 50) == [("resolved", "workers.none")]
+    assert len({notice.key for notice in story.told}) == 1
+
+
+def test_a_pause_is_told_once_jobs_are_late():
+    story = Story()
+    assert work(story, 9, 4, 0, "queue.paused") == []
+    assert work(story, 2, 4, 0, "queue.paused") == [("problem", "queue.paused")]
+
+
+def test_a_long_job_that_holds_up_few_others_is_no_alarm():
+    story = Story()
+    work(story, 30, 1, 1, seconds=1)
+    assert work(story, 3, 1, 0) + work(story, 30, 0, 0, "workers.busy", "jobs.overlong") == []
+    assert "jobs.overlong" in story.unusual
+
+
+def test_a_job_that_always_runs_long_may_hold_up_others():
+    story = Story()
+    story.add("nightly")
+    story.work(seconds=25 * MINUTE)
+    work(story, 30, 1, 1, seconds=1)
+    assert work(story, 25, 1, 0, "workers.busy") + work(story, 5, 1, 50) == []
+
+
+def test_the_backlog_of_failing_jobs_belongs_to_their_incident():
+    story = Story()
+    work(story, 30, 4, 4, seconds=1)
+    for _round in range(60):
+        for _job in range(4):
+            story.add()
+        story.work("failed", seconds=MINUTE)
+        story.round("queue.backlog", after=0)
+    assert [notice.finding.id for notice in story.told] == ["jobs.failing"]
+
+
+@pytest.mark.parametrize(("limit", "told"), [("2m", [("problem", "queue.backlog")]), ("1d", [])])
+def test_an_expected_wait_replaces_the_usual_one(limit, told):
+    story = Story(f"mails:maxWait={limit}")
+    assert work(story, 60, 12, 6, "queue.backlog") == told

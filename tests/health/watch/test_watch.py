@@ -1,0 +1,414 @@
+"""Rounds on real servers. The tests make the rounds themselves, so that each can be counted."""
+
+import json
+import os
+import re
+import subprocess
+from contextlib import nullcontext
+
+import pytest
+
+from sturdis.access.bullmq import known_queues
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive.status import count_archivers
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.restore.queues.from_stream import wait_for_archiver
+from sturdis.health.doctor.observe.queues import SMALL_SERVER
+from sturdis.health.watch.history import HOUR
+from sturdis.health.watch.message import Message
+from sturdis.health.watch.run import Settings, Watcher
+from sturdis.model.address import parse
+from sturdis.model.target import TargetRequest
+from tests.support import archives
+from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.export_sites import Site, add, application, finish
+from tests.support.faults import url_of
+from tests.support.keys import Key
+from tests.support.running import STURDIS, type_line
+from tests.support.sentinels import sentinel
+from tests.support.servers import start_server, wait_until
+from tests.support.watching import hook, waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as started:
+        yield started
+
+
+def watcher(server, folder, ignore=(), **settings):
+    accepted = (*OF_THE_MACHINE, *ignore)
+    options = Settings(state=folder / "state", ignore=accepted, **settings)
+    return Watcher(TargetRequest(url_of(server)), None, options)
+
+
+def news(watching, rounds=1):
+    told = [one for _round in range(rounds) for one in watching.round().told]
+    return [(one.kind, one.finding.id, one.finding.queue) for one in told if one.kind != "risk"]
+
+
+@pytest.mark.slow
+def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path):
+    server.call_all([*waiting("mails", 3), *waiting("dead", 3)])
+    with hook() as flaky, hook() as steady:
+        urls = {"notify": [flaky.url, steady.url], "heartbeat": steady.url}
+        flaky.status = 503
+        with watcher(server, tmp_path, ["workers.none:dead"], **urls) as watching:
+            assert news(watching, 2) == [("problem", "workers.none", "mails")]
+        assert (len(flaky.bodies), len(steady.bodies), steady.beats) == (0, 1, 1)
+        flaky.status = 200
+        with watcher(server, tmp_path, ["workers.none:dead"], **urls) as watching:
+            assert news(watching) == []
+            figures = watching.history.queue("bull:mails", HOUR, watching.view.at)[-1][1]
+        assert (flaky.bodies, steady.beats) == (steady.bodies, 2)
+    assert (figures.waiting, figures.workers, figures.throughput) == (3, 0, 0)
+    assert figures.oldest >= HOUR
+    assert not [path for path in (tmp_path / "state").iterdir() if b"s3cret" in path.read_bytes()]
+
+
+def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path):
+    server.call_all(waiting("mails", 3))
+    with watcher(server, tmp_path) as watching:
+        news(watching, 2)
+        server.kill()
+        assert news(watching, 5) == [("problem", "server.unreachable", "")]
+        assert "sturdis up" not in watching.view.findings[0].do + watching.view.findings[1].do
+        assert "workers.none" in {one.id for one in watching.view.unconfirmed}
+        with start_server(tmp_path / "empty", *SETTINGS, port=server.port):
+            assert news(watching) == [
+                ("event", "server.restarted", ""),
+                ("resolved", "server.unreachable", ""),
+            ]
+        assert "3 of bull:mails" in watching.view.told[0].finding.seen
+
+
+@pytest.mark.slow
+def test_failover_is_reported_without_a_loss(server, tmp_path):
+    server.call_all(waiting("mails", 3))
+    follows = ("--replicaof", "127.0.0.1", str(server.port))
+    with (
+        start_server(tmp_path / "replica", *SETTINGS, *follows) as replica,
+        sentinel(tmp_path / "sentinel", jobs=server.port) as front,
+        watcher(front, tmp_path, ["workers.none", "replicas", "role"]) as watching,
+    ):
+        wait_until(lambda: replica.call("LLEN", "bull:mails:wait") == 3, "the replica has the jobs")
+        news(watching)
+
+        def has_failed_over():
+            master = front.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
+            return int(master[1]) == replica.port or not front.call("SENTINEL", "FAILOVER", "jobs")
+
+        wait_until(has_failed_over, "the replica is master")
+        assert ("event", "server.failover", "") in news(watching)
+        assert watching.view.told[0].finding.what == "there was a failover"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("accident", "event"),
+    [
+        (("FLUSHALL",), ("event", "server.flushed", "")),
+        (("DEL", "bull:mails:wait"), ("event", "jobs.lost", "mails")),
+    ],
+)
+def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, accident, event):
+    server.call_all(waiting("mails", 20))
+    store = str(tmp_path / "store")
+    with (
+        archives.archiving(server, open_store(store)),
+        watcher(server, tmp_path, ["workers.none"], archive=os.path.relpath(store)) as watching,
+    ):
+        archives.wait_until_stored(server)
+        news(watching)
+        server.call_all([*waiting("mails", 21)[1:2], waiting("mails", 21)[22]])
+        server.call_all([("LPUSH", "bull:mails:wait", 21), accident])
+        archives.wait_until_stored(server)
+        assert news(watching) == [event]
+        do = watching.view.told[0].finding.do
+        assert watching.view.archive.chains
+        assert " /" in do.partition(" --")[0]
+        assert ("problem", "archive", "") not in news(watching, 2), "the loss is told once"
+        assert event[2] or "archive" in {one.id for one in watching.view.findings}
+        type_line(do.splitlines()[1] + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 21
+
+
+@pytest.mark.slow
+def test_undo_command_includes_the_archive_key(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    key, store = Key(tmp_path / "key"), str(tmp_path / "store")
+    with using_keys(key):
+        encrypted = open_store(store)
+    with hook() as team, archives.archiving(server, encrypted):
+        archives.wait_until_stored(server)
+        words = ("watch", url_of(server), "--archive", store, *key.option, "--every", "1s")
+        urls = ("--notify", team.url, "--heartbeat", team.url, "--state", str(tmp_path / "state"))
+        with subprocess.Popen([*STURDIS, *words, *urls], stdout=subprocess.DEVNULL) as process:
+            try:
+                wait_until(lambda: team.beats, "the first round")
+                server.call("FLUSHALL")
+                wait_until(lambda: "server.flushed" in "".join(team.bodies), "the message")
+            finally:
+                process.terminate()
+        (event,) = (one for one in team.notices if one["id"] == "server.flushed")
+        type_line(event["do"].splitlines()[1] + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 20
+    assert key.secret not in "".join(team.bodies)
+
+
+@pytest.mark.slow
+def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    store, warnings = str(tmp_path / "store"), []
+    with watcher(server, tmp_path, ["workers.none"], archive=store) as watching:
+        with archives.archiving(server, open_store(store)):
+            archives.wait_until_stored(server)
+            news(watching)
+        with Link(parse(url_of(server))) as link:
+            wait_until(lambda: not count_archivers(link), "the archiver's end")
+            assert not wait_for_archiver(open_store(store), link, warnings.append)
+        server.call("DEL", "bull:mails:wait")
+        assert news(watching) == [("event", "jobs.lost", "mails")]
+        first, _heading, restore, *_rest = watching.view.told[0].finding.do.splitlines()
+    assert first.startswith("first start the archiver again")
+    assert "If the archiver is stopped, start it first" in warnings[0]
+    with archives.archiving(server, open_store(store)):
+        archives.wait_until_stored(server)
+        type_line(restore + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 20
+
+
+def test_the_command_in_the_message_undoes_an_empty_restart(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    store = str(tmp_path / "store")
+    with watcher(server, tmp_path, ["workers.none"], archive=store) as watching:
+        with archives.archiving(server, open_store(store)):
+            archives.wait_until_stored(server)
+            news(watching)
+        server.kill()
+        with start_server(tmp_path / "empty", *SETTINGS, port=server.port) as empty:
+            assert news(watching)[0] == ("event", "server.restarted", "")
+            type_line(watching.view.told[0].finding.do.splitlines()[1] + " --yes")
+            assert empty.call("LLEN", "bull:mails:wait") == 20
+
+
+def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    with watcher(server, tmp_path) as watching:
+        news(watching)
+        done = [
+            ("XADD", "bull:mails:events", "*", "event", "completed", "jobId", n) for n in range(20)
+        ]
+        server.call_all(
+            [*done, ("DEL", "bull:mails:wait", *(f"bull:mails:{n}" for n in range(21)))]
+        )
+        assert news(watching) == []
+        assert watching.view.queues["bull:mails"].throughput > 0
+
+
+@pytest.mark.parametrize("error_texts", [False, True])
+def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_texts):
+    now, failed = clock.now_ms(), []
+    for job in range(1, 21):
+        fields = ("failedReason", "no mailbox ann@example.com", "finishedOn", now)
+        failed += [("HSET", f"bull:mails:{job}", *fields), ("ZADD", "bull:mails:failed", now, job)]
+    server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait"), *failed])
+    reason = ("failedReason", "no mailbox ann@example.com")
+    server.call_all([(*event, *reason) for event in ended("failed", range(1, 21))])
+    with watcher(server, tmp_path, error_texts=error_texts) as watching:
+        watching.round()
+        assert "jobs.failing" in [one.id for one in watching.round().findings]
+    kept = json.dumps(json.loads((tmp_path / "state/state.json").read_text()))
+    assert ("ann@example.com" in kept) is error_texts
+
+
+def ended(kind, jobs, event_id="*"):
+    return [("XADD", "bull:mails:events", event_id, "event", kind, "jobId", job) for job in jobs]
+
+
+def fail_all(server):
+    now, jobs = clock.now_ms(), range(1, 21)
+    failed = [("ZADD", "bull:mails:failed", now, job) for job in jobs]
+    server.call_all([*waiting("mails", 20), ("DEL", "bull:mails:wait"), *failed])
+    server.call_all(ended("failed", jobs))
+
+
+@pytest.mark.slow
+def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_path):
+    fail_all(server)
+    with watcher(server, tmp_path) as watching:
+        assert news(watching, 2) == [("problem", "jobs.failing", "mails")]
+        server.call_all(ended("completed", range(21, 25)))
+        assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
+        (end,) = watching.view.told
+    assert end.ending == "Over, but failed jobs are left"
+    assert "The queue has 20 failed jobs." in end.note
+    type_line(end.retry.partition("    ")[0] + " --yes")
+    assert (server.call("ZCARD", "bull:mails:failed"), server.call("LLEN", "bull:mails:wait")) == (
+        0,
+        20,
+    )
+
+
+def test_ignores_failures_from_before_the_watch(server, tmp_path):
+    server.call_all(waiting("mails", 20))
+    server.call("DEL", "bull:mails:wait")
+    then = clock.now_ms() - 480_000
+    server.call_all([("ZADD", "bull:mails:failed", then, job) for job in range(1, 21)])
+    server.call_all(ended("completed", range(21, 25)))
+    with watcher(server, tmp_path) as watching:
+        assert news(watching, 4) == []
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_the_end_counts_the_jobs_in_backoff_and_its_command_runs_them_all(server, tmp_path):
+    in_backoff = "{ attempts: 3, backoff: 3600000 }"
+    with (
+        application(Site(server, tmp_path / "store")) as app,
+        watcher(server, tmp_path, ["workers.*"], every=0.2) as watching,
+    ):
+        app(add(7, DELAYED) + add(460, in_backoff))
+        news(watching)
+        app(finish(460, how="moveToFailed(Error('down'), 'token', false)"))
+        wait_until(lambda: news(watching) == [("problem", "jobs.retrying", "mails")], "the alarm")
+        assert "attempts > 0" in watching.view.told[0].finding.do
+        app(add(1) + finish(1))
+        assert news(watching, 2) == [("resolved", "jobs.retrying", "mails")]
+        (end,) = watching.view.told
+    assert end.note == "460 jobs are still waiting for another attempt."
+    type_line(end.retry.partition("    ")[0] + " --yes")
+    assert server.call("LLEN", "bull:mails:wait") == 460
+    assert server.call("ZCARD", "bull:mails:delayed") == 7
+
+
+@pytest.mark.slow
+def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
+    fail_all(server)
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        news(watching, 2)
+        jobs = range(1, 21)
+        retry = [("DEL", "bull:mails:failed"), ("LPUSH", "bull:mails:wait", *jobs)]
+        server.call_all([*retry, *ended("waiting", jobs)])
+        assert news(watching, 2) == []
+        server.call_all(ended("completed", [1]))
+        assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
+        assert watching.view.told[0].ending == "Resolved"
+
+
+@pytest.mark.slow
+def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
+    def completed(count):
+        # A job that ends as a round begins counts for the next round too, which lowers the loss.
+        return ended("completed", range(count), f"{clock.now_ms() - 1000}-*")
+
+    server.call_all([*waiting("mails", 4000), ("DEL", "bull:mails:events"), *completed(1000)])
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        news(watching)
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 2799), *completed(1200)])
+        assert "jobs.lost" not in [name for _kind, name, _queue in news(watching)]
+        server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *completed(1200)])
+        assert ("event", "jobs.lost", "mails") in news(watching)
+        assert "at least 1,500 of the 2,800 jobs" in watching.view.told[0].finding.seen
+
+
+DELAYED = "{ delay: 3600000 }"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
+def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package):
+    with (
+        application(Site(server, tmp_path / "store"), package) as app,
+        watcher(server, tmp_path, ["workers.*"]) as watching,
+    ):
+        app(add(50, DELAYED) + add(30))
+        news(watching)
+        app(add(60) + finish(90))
+        assert "jobs.lost" not in [name for _kind, name, _queue in news(watching)]
+        app(add(60) + finish(60) + "await queue('mails').drain(true);")
+        assert ("event", "jobs.lost", "mails") in news(watching)
+        assert " of the 50 jobs" in watching.view.told[0].finding.seen
+        news(watching)
+        assert watching.history.finished(0) == {"bull:mails": (150, 0)}
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
+def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
+    site = Site(server, tmp_path / "store")
+    store = site.export if by_exports else lambda: archives.wait_until_stored(server)
+    with (
+        nullcontext() if by_exports else archives.archiving(server, site.store),
+        application(site) as app,
+        watcher(server, tmp_path, ["workers.*"], archive=site.address) as watching,
+    ):
+        app(add(5, "{}") + finish(5) + add(75, DELAYED) + add(20).replace("mails", "other"))
+        store()
+        news(watching)
+        for call in ("clean(0, 0, 'completed')", "clean(0, 30, 'delayed')", "drain(true)"):
+            app(f"await queue('mails').{call};")
+            store()
+        app("await queue('other').drain();")
+        store()
+        news(watching)
+        body = Message("", watching.view.told).summary()
+        *undos, listing = re.findall(r"sturdis restore .*", body)
+        assert listing == f"sturdis restore {site.address} --into {site.url}"
+        for command in undos:
+            type_line(f"{command} --yes")
+    assert server.call("ZCARD", "bull:mails:delayed") == 75, body
+    assert server.call("LLEN", "bull:other:wait") == 20, body
+
+
+def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
+    server.call_all(waiting("mails", 3))
+    with watcher(server, tmp_path) as watching:
+        news(watching, 2)
+        server.call("DEL", *server.call("KEYS", "bull:mails:*"))
+        assert news(watching, 2) == [("resolved", "workers.none", "mails")]
+        assert watching.view.told[0].ending == "Ended by a loss of jobs"
+
+
+@pytest.mark.slow
+def test_sampled_finding_resolves_only_after_a_full_check(server, tmp_path):
+    server.call_all([*waiting("mails", 3), ("RPOP", "bull:mails:wait")])
+    with watcher(server, tmp_path, ["workers.none"]) as watching:
+        assert news(watching, 2) == [("problem", "jobs.orphaned", "mails")]
+        server.call("DEBUG", "POPULATE", 2 * SMALL_SERVER)
+        server.call("RPUSH", "bull:mails:wait", 1)
+        assert news(watching, 2) == []
+        assert news(watching) == [("resolved", "jobs.orphaned", "mails")]
+
+
+@pytest.mark.slow
+def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):
+    keys = 5 * known_queues.SLICE
+    server.call_all([("DEBUG", "POPULATE", keys), *waiting("old", 1)])
+
+    def scans():
+        stats = server.info("commandstats")["cmdstat_scan"]
+        server.call("CONFIG", "RESETSTAT")
+        return int(stats.partition(",")[0].removeprefix("calls="))
+
+    with watcher(server, tmp_path) as watching:
+        # On a busy machine the first search runs out of time, and later rounds complete it.
+        wait_until(lambda: watching.round().coverage.is_complete, "all keys were searched")
+        assert watching.view.coverage.keys_searched >= keys
+        server.call("CONFIG", "RESETSTAT")
+        server.call_all(waiting("new", 1))
+        # Its keys may be anywhere, and the walk's last slice may be a short one.
+        for _round in range(keys // known_queues.SLICE + 2):
+            view = watching.round()
+            assert "bull:old" in view.queues
+            assert scans() <= 30
+            assert not [reason for reason in view.unseen if "searched" in reason]
+            if "bull:new" in view.queues:
+                break
+        assert "bull:new" in view.queues

@@ -1,0 +1,32 @@
+"""A week of each application. `make bench ARGS=watch` scores more of them against the goals."""
+
+import pytest
+
+from tests.health.watch.weeks.score import TOTAL, figures, trial
+from tests.health.watch.weeks.traffic import START, WEEK
+from tests.health.watch.weeks.watching import watch
+from tests.health.watch.weeks.world import generate
+
+pytestmark = [pytest.mark.pure, pytest.mark.slow]
+
+
+@pytest.mark.parametrize(("application", "seed"), [("office", 11), ("shop", 11), ("assistant", 11)])
+def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
+    score = trial(application, seed, weeks=1)
+    assert len(score.false_alarms) <= 3, score.false_alarms  # the goal is for the mean of many
+    assert figures([score], weeks=1).alarms_each <= 1.25
+    for told in score.incidents:
+        if told.incident.kind.startswith("rare") or (told.is_large and told.incident.kind in TOTAL):
+            assert told.delay is not None, told
+
+
+def test_every_job_that_fails_for_good_is_counted_in_a_digest():
+    worlds = {name: rest for name, *rest in generate("office", 13, 1)}
+    _healthy, world, absences = worlds["webhooks"]
+    end = START + WEEK
+    notices, pending = watch(world, absences, end)
+    entries = [*(notice.finding for _at, notice in notices if notice.kind == "digest"), *pending]
+    counts = [entry.seen.split()[1] for entry in entries if entry.id == "jobs.failed"]
+    failed = sum(kind == "failed" and at <= end - 1 for at, kind, *_rest in world.events)
+    assert sum(int(count.replace(",", "")) for count in counts) == failed > 100
+    assert len(counts) <= 8

@@ -1,0 +1,191 @@
+"""Hands the events of a world to the real tally, rules, tracking and digest, once a minute."""
+
+from bisect import bisect_right
+from collections import deque
+from math import ceil
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.health.watch import reasons, rules, tracking
+from sturdis.health.watch.digest import Digest
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.state import State
+from sturdis.health.watch.tally import Record, Tally
+from sturdis.model import formats
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.expectations import Expectation, Expectations
+from sturdis.model.bullmq.queues import EVENTS_LIMIT, Queue
+from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.commands import PLAIN
+from sturdis.model.report import Severity
+from tests.health.watch.weeks.traffic import START
+
+EPOCH = 20_003 * 86_400
+"""A Monday's midnight."""
+
+QUEUE = Queue("bull", "queue")
+WORKER = Client("10.0.0.1:1", QUEUE.worker_names[0], 0, "bzpopmin", "b", "", 0, age=3600)
+
+IDLE_MINUTES = 15
+"""To save time, a queue in which nothing happens gets a round only this often."""
+
+EVERY, REPEAT = 60, 4 * 3600
+
+
+def seconds(minute):
+    return EPOCH + 60 * minute
+
+
+class Server:
+    """A stand-in for the server and for doctor, whose thresholds it follows."""
+
+    def __init__(self, world, end):
+        self._world, self._read = world, 0
+        self._times = [event[0] for event in world.events]
+        self.spans = world.schedulers(end)
+        self.waiting, self._delayed, self._active = {}, {}, set()
+        self._outcomes, self._failed = deque(maxlen=50), 0
+        self._fetched = self._completed = START
+        self.names = {}
+
+    def has_news(self, minute):
+        return bisect_right(self._times, minute, self._read) > self._read
+
+    def events_until(self, minute):
+        last, events = bisect_right(self._times, minute, self._read), []
+        for at, kind, number, detail in self._world.events[self._read : last]:
+            job, fields = self._world.jobs[number], {b"event": b""}
+            job_id = f"repeat:{job.scheduler}:{number}" if job.scheduler else str(number)
+            if kind == "added":
+                fields[b"name"] = self.names[job_id.encode()] = detail.encode()
+            elif kind == "failed":
+                fields[b"failedReason"] = detail.encode()
+            self._apply(at, kind, job_id, job)
+            events.append(Event(f"{round(1000 * seconds(at))}-0", kind, job_id.encode(), fields))
+        self._read = last
+        return events
+
+    def _apply(self, at, kind, job_id, job):
+        if kind == "waiting":
+            self.waiting[job_id] = job.due
+            self._delayed.pop(job_id, None)
+        elif kind == "active":
+            del self.waiting[job_id]
+            self._active.add(job_id)
+            self._fetched = at
+        elif kind != "added":
+            self._active.remove(job_id)
+            if kind == "delayed":
+                self._delayed[job_id] = at
+                return
+            self._outcomes.append(kind == "failed")
+            self._failed += kind == "failed"
+            self._completed = at if kind == "completed" else self._completed
+
+    def has_workers(self, minute):
+        return not any(start <= minute < end for start, end in self._world.without_workers)
+
+    def sample(self):
+        counts = {"waiting": len(self.waiting), "active": len(self._active), "failed": self._failed}
+        counts["delayed"] = len(self._delayed)
+        for job_id, due in self.waiting.items():
+            return QueueSample(QUEUE, counts, next_jobs=(job_id,), added_ms=1000 * seconds(due))
+        return QueueSample(QUEUE, counts)
+
+    def diagnose(self, minute):
+        oldest, findings = next(iter(self.waiting.values()), minute), {}
+        if self.waiting and not self.has_workers(minute):
+            findings["workers.none"] = Severity.CRITICAL
+        elif self.waiting and self._active and minute - self._fetched >= 10:
+            findings["workers.busy"] = Severity.SERIOUS
+        elif len(self.waiting) >= 20 and minute - oldest >= 1:
+            findings["queue.backlog"] = Severity.SERIOUS
+        if sum(self._outcomes) >= max(3, len(self._outcomes) / 2):
+            findings["jobs.failing"] = Severity.CRITICAL
+        if len(self._delayed) >= 3 and self._completed < min(self._delayed.values()) - 1:
+            findings["jobs.retrying"] = Severity.SERIOUS
+        since = seconds(max(oldest, self._fetched))
+        return [
+            Diagnosis(name, severity, name, "", "", "", since=since).about(QUEUE)
+            for name, severity in findings.items()
+        ]
+
+
+class Watcher:
+    """The parts of `run.Watcher` that decide, for one queue."""
+
+    def __init__(self, server):
+        self._server, self.state = server, State("")
+        self._tally = Tally(Record.begin(seconds(START), seconds(START)), EVERY)
+
+    def restart(self):
+        self.state = formats.decode(formats.encode(self.state), State)
+        self._tally = Tally(formats.decode(formats.encode(self._tally.record), Record), EVERY)
+
+    def _read(self, minute):
+        server, tally, now = self._server, self._tally, seconds(minute)
+        jobs = [job for begin, end, job in server.spans if begin <= minute < end]
+        due = {
+            job.scheduler.encode(): 1000
+            * (now + 60 * (job.period - (minute - job.due) % job.period))
+            for job in jobs
+        }
+        new = [
+            Scheduler(job.scheduler.encode(), 0, job.name.encode(), every=60_000 * job.period)
+            for job in jobs
+            if job.scheduler not in tally.record.schedules
+        ]
+        tally.see_schedulers(now, due, new, is_all=True)
+        if len(events := server.events_until(minute)) > EVENTS_LIMIT:
+            tally.miss_events(now)
+            events = events[-EVENTS_LIMIT:]
+        tally.count(events, {job: server.names[job] for job in tally.nameless(events)}, room=10_000)
+
+    def round(self, minute):
+        """Return the notices of a round."""
+        server, state, now = self._server, self.state, seconds(minute)
+        self._read(minute)
+        sample, has_workers = server.sample(), server.has_workers(minute)
+        is_examined = any(
+            entry.is_open for entry in state.findings.values()
+        ) or reasons.is_troubled(sample, self._tally, Expectation(), now, has_workers=has_workers)
+        queues = [QueueSamples(sample, sample, history=History() if is_examined else None)]
+        master = ServerActivity(2.0, {}, {}, clients=[WORKER] * has_workers, queues=queues)
+        diagnoses = Diagnoses(
+            "", server.diagnose(minute) if is_examined else (), (), coverage=Coverage()
+        )
+        notified = [entry.finding for entry in state.findings.values() if entry.notified_urgency]
+        tallies = {str(QUEUE): (self._tally, now)}
+        round_ = Round(now, now, diagnoses, [master])
+        round_ = rules.judge_round(round_, tallies, notified, Expectations(), PLAIN)
+        state.findings, notices = tracking.advance(
+            state.findings, round_, round_.diagnoses.found, REPEAT
+        )
+        state.digest.add(round_, round_.unusual, {})
+        if state.digest.is_due(now):
+            notices += (Notice("digest", now, entry) for entry in state.digest.findings(PLAIN))
+            state.digest = Digest(now)
+        return notices
+
+
+def watch(world, absences, end):
+    """Return the notices of a world, each with its minute, and the entries of the next digest."""
+    server = Server(world, end)
+    watcher, notices, was_away = Watcher(server), [], False
+    away = {minute for start, until in absences for minute in range(ceil(start), ceil(until))}
+    restarts = {ceil(start) for start, _until in absences}
+    edges = [at for span in (*world.without_workers, *server.spans) for at in span[:2]]
+    eventful = {int(at) + step for at in edges for step in range(5)}
+    for minute in range(START + 1, end):
+        was_away |= minute in restarts
+        is_open = any(entry.is_open for entry in watcher.state.findings.values())
+        is_busy = is_open or server.waiting or minute in eventful or server.has_news(minute)
+        if minute not in away and (is_busy or minute % IDLE_MINUTES == 0):
+            if was_away:
+                watcher.restart()
+            was_away = False
+            notices += ((minute, notice) for notice in watcher.round(minute))
+    return notices, watcher.state.digest.findings(PLAIN)

@@ -1,0 +1,198 @@
+"""Who becomes master, and whose data may be replaced: a table, and a model of three servers."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.model.aof import stamp as stamps
+from sturdis.model.aof.election import Holding, covers, elect, foreign, parse_holding
+from sturdis.model.aof.stamp import Stamp
+from sturdis.model.render import sentinel_conf
+from sturdis.model.render.sentinel_conf import KnownMaster, Peer, SentinelSetup, known_master
+from tests.support import election_table
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize("case", election_table.ELECTIONS)
+def test_elects_the_most_up_to_date_member(case):
+    lines, named, winner = election_table.ELECTIONS[case]
+    assert elect([parse_holding(line) for line in lines], named) == winner
+
+
+@pytest.mark.parametrize("case", election_table.PROOFS)
+def test_data_is_replaced_without_a_copy_only_on_proof(case):
+    source, member, is_covered = election_table.PROOFS[case]
+    assert covers(source, member) is is_covered
+
+
+def test_new_master_increases_the_term_despite_a_slow_clock():
+    first = stamps.advance(None, "a" * 40, now=1000)
+    second = stamps.advance(first, "a" * 40, now=2000)
+    third = stamps.advance(second, "b" * 40, now=5)
+    assert (second.term, second.sequence) == (1000, 2)
+    assert third == Stamp(1001, 3, f"{first.lineage}.{'b' * 12}", first.history, 2)
+    assert third.lineage == "a" * 12
+    assert stamps.parse(third.code.encode()) == third
+
+
+@dataclass
+class Server:
+    """A model: its log has stamps and writes, and the first `base` entries are in its base."""
+
+    log: list = field(default_factory=list)
+    base: int = 0
+    follows: bool = False
+    was_master: bool = False
+    hole: int | None = None
+    """A write that is missing from the middle of its damaged files."""
+
+    @property
+    def writes(self):
+        return {entry for entry in self.log if isinstance(entry, int)} - {self.hole}
+
+    @property
+    def holding(self):
+        marks = [at for at, entry in enumerate(self.log) if isinstance(entry, Stamp)]
+        if not marks:
+            return Holding("empty")
+        after = len(self.log) - max(marks[-1] + 1, self.base)
+        state = "whole" if self.hole is None else "damaged"
+        return Holding(
+            state, self.log[marks[-1]], after, marks[-1] >= self.base, 0, self.was_master
+        )
+
+
+class Deployment:
+    """Three model servers under the real rules; each step asserts what the rules promise."""
+
+    def __init__(self, dice, seen):
+        self.dice, self.seen = dice, seen
+        self.servers = [Server(), Server(), Server()]
+        self.master, self.named, self.history, self.clock = None, None, 0, 0
+
+    def write(self):
+        if self.master:
+            self.clock += 1
+            self.master.log.append(self.clock)
+
+    def stamp(self):
+        if self.master:
+            self.clock += 1
+            last = self.master.holding.stamp
+            self.master.log.append(stamps.advance(last, f"{self.history + 1:012x}", self.clock))
+
+    def replicate(self):
+        for one in self.servers:
+            if self.master and one.follows:
+                one.log = self.master.log[: self.dice.randint(len(one.log), len(self.master.log))]
+
+    def rewrite(self):
+        one = self.dice.choice(self.servers)
+        if one.follows or one is self.master:
+            one.base = len(one.log)
+
+    def freeze_or_kill(self):
+        one = self.dice.choice(self.servers)
+        one.follows = False
+        if one is self.master:
+            self.master = None
+        return one
+
+    def cut(self):
+        one = self.freeze_or_kill()
+        del one.log[self.dice.randint(one.base, len(one.log)) :]
+        if one.hole not in one.log:
+            one.hole = None
+
+    def wipe(self):
+        one = self.freeze_or_kill()
+        one.log, one.base, one.hole = [], 0, None
+
+    def damage(self):
+        one = self.freeze_or_kill()
+        if one.writes and one.hole is None:
+            one.hole = self.dice.choice(sorted(one.writes))
+
+    def fail_over(self):
+        """Sentinels promote any replica that runs, however stale."""
+        if able := [one for one in self.servers if one.follows]:
+            self.promote(self.dice.choice(able))
+
+    def promote(self, chosen):
+        for one in self.servers:
+            one.follows = False
+        self.master, self.named, chosen.was_master = chosen, self.servers.index(chosen), True
+        self.history += 1
+        self.stamp()
+
+    def rejoin(self):
+        one = self.dice.choice(self.servers)
+        if self.master is None or one is self.master or one.follows:
+            return
+        is_covered = covers(self.master.holding.stamp, one.holding)
+        self.seen["replaced" if is_covered else "kept"] += 1
+        assert not is_covered or one.writes <= self.master.writes
+        one.log, one.base = list(self.master.log), len(self.master.log)
+        one.follows, one.was_master, one.hole = True, False, None
+
+    def cold_start(self):
+        winner = elect([one.holding for one in self.servers], self.named)
+        self.seen["undecided" if winner is None else "elected"] += 1
+        whole = [one for one in self.servers if one.holding.state == "whole"]
+        if others := foreign([one.holding for one in self.servers]):  # all was lost once
+            assert winner not in others
+            return
+        if winner is None:
+            assert len(whole) < 2
+            assert any(one.hole for one in self.servers)
+            return
+        best = self.servers[winner]
+        assert best.hole is None
+        for one in whole:
+            if len(one.log) > len(best.log) and one.log[: len(best.log)] == best.log:
+                # Only writes that a base hides can put another further along the same history.
+                assert not one.holding.is_exact
+                assert one.holding.stamp == best.holding.stamp
+        self.promote(best)
+
+
+STEPS = {
+    Deployment.write: 8, Deployment.stamp: 4, Deployment.replicate: 8, Deployment.rejoin: 8,
+    Deployment.rewrite: 1, Deployment.freeze_or_kill: 1, Deployment.cut: 1, Deployment.wipe: 0.3,
+    Deployment.damage: 0.3, Deployment.fail_over: 1, Deployment.cold_start: 2,
+}  # fmt: skip
+
+
+@pytest.mark.slow
+def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
+    seen = Counter()
+    for seed in range(1000):
+        dice = Random(seed)  # noqa: S311  a seed
+        deployment = Deployment(dice, seen)
+        for step in dice.choices(list(STEPS), list(STEPS.values()), k=120):
+            step(deployment)
+    assert min(seen[outcome] for outcome in ("replaced", "kept", "elected", "undecided")) > 100
+
+
+@given(st.from_regex(r"[a-z][a-z0-9-]{0,40}", fullmatch=True), st.integers(1, 65535))
+def test_a_new_sentinel_conf_names_the_master(name, port):
+    me, peer = Peer(1, "a" * 40), Peer(2, "b" * 40)
+    host = "127.0.0.1"
+    others = ((host, 3), (host, 4))
+    setup = SentinelSetup("/data", host, me, ((host, peer),), name, (host, port), others, "secret")
+    text = sentinel_conf.sentinel_conf(setup)
+    assert known_master(text, name) == KnownMaster(0, port)
+    assert known_master(text, f"{name}x") is None
+
+
+def test_latest_failover_recorded_by_sentinels_wins():
+    earlier = 'sentinel monitor "q-1" 127.0.0.1 7001 2\nsentinel config-epoch "q-1" 9\n'
+    later = "sentinel config-epoch q-1 10\nsentinel monitor q-1 127.0.0.1 7002 2\n"
+    known = [master for text in (earlier, later) if (master := known_master(text, "q-1"))]
+    assert known == [KnownMaster(9, 7001), KnownMaster(10, 7002)]
+    assert max(known).port == 7002

@@ -1,0 +1,72 @@
+"""The connection that is printed, and the copies of its settings."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from sturdis.model import address
+from sturdis.model.address import Sentinels
+from sturdis.model.bullmq import connection
+from sturdis.model.bullmq.connection import Login
+
+pytestmark = pytest.mark.pure
+
+ROOT = Path(__file__).parents[3]
+
+SETTINGS = re.compile(
+    r"^  (?:maxRetries|retryS|connectT|socketT|reconnectOn)\w+: .*?,(?= //|$)", re.MULTILINE
+)
+
+
+@pytest.mark.parametrize(
+    "copy", ["examples/bullmq/roundtrip.mjs", "src/sturdis/drill/load/load.mjs"]
+)
+def test_our_programs_use_the_printed_connection(copy):
+    printed = SETTINGS.findall(connection.javascript(Login(address.parse("redis://h"))))
+    assert len(printed) == 5
+    assert SETTINGS.findall((ROOT / copy).read_text())[:5] == printed
+
+
+SENTINELS = Sentinels("redis-1", (address.parse("redis://h:1"), address.parse("redis://i:2")))
+
+
+def test_load_uses_the_printed_sentinel_connection():
+    printed = connection.javascript(Login(address.parse("redis://h"), sentinels=SENTINELS))
+    load = (ROOT / "src/sturdis/drill/load/load.mjs").read_text()
+    for name in ("sentinelRetryStrategy", "reconnectOnError"):
+        (line,) = re.findall(rf"(?m)^  {name}: .*,$", printed)
+        assert line in load
+
+
+def test_sentinel_connection_names_only_sentinels():
+    login = Login(address.parse("redis://master:3"), needs_password=True, sentinels=SENTINELS)
+    assert connection.typescript(login).count("process.env.REDIS_PASSWORD") == 2
+    code = connection.python(login)
+    compile(code, "printed", "exec")
+    for shown in (code, connection.typescript(login), connection.variables(login)):
+        assert "redis-1" in shown
+        assert "master:3" not in shown
+    assert "REDIS_SENTINELS=h:1,i:2\n" in connection.variables(login)
+
+
+def test_printed_address_is_escaped_as_a_literal():
+    login = Login(address.parse("rediss://it's%22me%5C:pw@h:1/2"), needs_password=True)
+    shown = connection.typescript(login)
+    assert "  username: 'it\\'s\\\"me\\\\'," in shown
+    assert "  db: 2,\n" in shown
+    assert "  password: process.env.REDIS_PASSWORD,\n  tls: {},\n" in shown
+    code = connection.python(login)
+    compile(code, "printed", "exec")
+    assert '        username="it\'s\\"me\\\\",\n' in code
+    assert '        password=os.environ["REDIS_PASSWORD"],\n        ssl=True,\n' in code
+
+
+def test_variables_name_the_secret_of_a_deployment_and_no_password():
+    host = address.parse("redis://:secret@redis.redis.svc.cluster.local").without_login()
+    shown = connection.variables(
+        Login(host, needs_password=True, secret="redis-passwords", secret_key="password")
+    )
+    assert "secretKeyRef: {name: redis-passwords, key: password}" in shown
+    shown = connection.variables(Login(host, needs_password=True))
+    assert shown.startswith("REDIS_URL=redis://redis.redis.svc.cluster.local:6379\nREDIS_PASSWORD=")

@@ -1,0 +1,112 @@
+"""What a coverage says, which name is suggested, and that no search can drop its coverage."""
+
+import ast
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import sturdis
+from sturdis.access.bullmq.search import keys_a_step
+from sturdis.errors import UsageError
+from sturdis.model.bullmq import queues, suggest
+from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.bullmq.queues import Queue
+
+pytestmark = pytest.mark.pure
+
+SOURCE = Path(sturdis.__file__).parent
+
+WITHOUT_COVERAGE = {"named_queues"}
+"""Searches of access/bullmq/queues.py that see one database of one node."""
+
+
+def searches_without_coverage(path: Path) -> set[str]:
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    imports = [
+        (one, alias) for one in nodes if isinstance(one, ast.ImportFrom) for alias in one.names
+    ]
+    modules = {
+        alias.asname or alias.name
+        for one, alias in imports
+        if (one.module, alias.name) == ("sturdis.access.bullmq", "queues")
+    }
+    used = {alias.name for one, alias in imports if one.module == "sturdis.access.bullmq.queues"}
+    attributes = (one for one in nodes if isinstance(one, ast.Attribute))
+    used |= {one.attr for one in attributes if ast.unparse(one.value) in modules}
+    return used & WITHOUT_COVERAGE
+
+
+@pytest.mark.slow
+def test_no_verb_searches_without_coverage():
+    found = {
+        str(path.relative_to(SOURCE)): names
+        for path in SOURCE.rglob("*.py")
+        if (names := searches_without_coverage(path))
+    }
+    # The exporter walks without end, and publishes its coverage as metrics.
+    assert found.keys() == {"access/metrics/source.py", "former/searches.py"}
+
+
+def test_every_gap_makes_a_coverage_incomplete_and_is_named():
+    assert Coverage(keys=7, keys_searched=7).is_complete
+    gaps = {
+        "only 1,000 of 2,000 keys were searched": Coverage(keys=2000, keys_searched=1000),
+        "only 2 of 3 masters were searched": Coverage(nodes=3, nodes_searched=2),
+        "2 possible queues were not read": Coverage(unread=2),
+        "database 1: refused": Coverage(failures=("database 1: refused",)),
+    }
+    for gap, coverage in gaps.items():
+        assert (str(coverage), coverage.is_complete) == (gap, False)
+        assert not of_nodes([Coverage(), Coverage(failures=coverage.gaps)]).is_complete
+
+
+def test_coverage_sums_over_cluster_nodes():
+    total = of_nodes([Coverage(10, 10), Coverage(90, 40, databases_searched=0)], ["c is down"])
+    assert total == Coverage(100, 50, 1, 0, nodes=3, nodes_searched=2, failures=("c is down",))
+
+
+@pytest.mark.parametrize(("seconds", "keys"), [(0.0001, 1000), (0.002, 4000), (0.03, 10_000)])
+def test_high_latency_increases_the_step_size(seconds, keys):
+    assert keys_a_step(seconds) == keys
+
+
+words = st.text(st.characters(codec="utf-8", exclude_characters=":"), min_size=1, max_size=12)
+
+
+@given(words, words, st.sampled_from(["", ":qe"]))
+def test_connection_name_maps_to_its_queue(prefix, name, suffix):
+    queue = Queue(prefix, name)
+    assert queue in queues.of_connection(f"{prefix}:{b64encode(name.encode()).decode()}{suffix}")
+    assert queue in queues.of_connection(queue.base)
+
+
+EXISTING = (
+    Queue("bull", "mails"), Queue("bull", "mails", 2), Queue("immich_bull", "thumbs"),
+    Queue("bull", "{reports}"), Queue("bull", "billing", 3),
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("typed", "asked"),
+    [
+        ("mail", "did you mean mails?"),
+        ("MAILS", "did you mean mails?"),
+        ("app:mails", "did you mean mails?"),
+        ("thumbs", "did you mean immich_bull:thumbs?"),
+        ("reports", "did you mean {reports}?"),
+        ("billing", "did you mean billing in database 3 (add /3 to the address)?"),
+        ("videos", None),
+    ],
+)
+def test_the_nearest_name_is_suggested(typed, asked):
+    nearest = suggest.nearest(queues.named(typed), EXISTING)
+    assert (nearest and suggest.question(nearest)) == asked
+
+
+def test_rejects_address_as_queue_name_without_leaking_its_password():
+    with pytest.raises(UsageError) as raised:
+        queues.named("redis://:secret@host:6379")
+    assert "secret" not in f"{raised.value.what} {raised.value.why} {raised.value.do}"

@@ -1,0 +1,120 @@
+"""The judgements of `queues check`, on plain values."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from sturdis.model.bullmq.invariants import JobFacts, JobFields, judge_job
+from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, duplicates, judge
+from sturdis.queues.repair.plan import Choices, plan
+
+pytestmark = pytest.mark.pure
+
+QUEUE = Queue("bull", "mails")
+DELETED = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS, Kind.JOB_MISSING, Kind.DANGLING)
+
+facts = st.builds(
+    JobFacts,
+    fields=st.builds(JobFields, finishedOn=st.sampled_from([None, b"5"])),
+    states=st.lists(st.sampled_from(["waiting", "active", "completed"]), max_size=2).map(tuple),
+    is_job=st.booleans(),
+    names=st.frozensets(st.sampled_from([b"progress", b"data", b"color"])),
+    parts=st.sampled_from([(), ("logs",)]),
+    is_claimed=st.booleans(),
+    are_lists_known=st.booleans(),
+    displaced_to=st.sampled_from([None, QUEUE]),
+)
+
+
+@pytest.mark.slow
+@settings(derandomize=True, max_examples=300)
+@given(facts)
+def test_runnable_or_unknown_keys_are_not_leaks(job):
+    if judge_job(job) in DELETED:
+        assert not job.is_job or (job.fields.finishedOn and not job.states)
+        assert job.is_job or b"color" not in job.names
+        assert not (job.displaced_to if job.states else job.is_claimed)
+
+
+@pytest.mark.parametrize(
+    ("member", "shown", "end_ms"),
+    [
+        (b"__default__:::10000", "__default__ (every 10 s)", 0),
+        (b"sync::::5000", "sync (every 5 s)", 0),
+        (b"sync:a:b:99::5000", "sync (every 5 s)", 99),
+        (b"sync:::Europe/Berlin:0 3 * * *", "sync (0 3 * * * Europe/Berlin)", 0),
+        (b"sync:id:99::*/5 * * * *", "sync (*/5 * * * *)", 99),
+    ],
+)
+def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
+    scheduler = Scheduler.of(member, 1, {})
+    assert (str(scheduler), scheduler.end_ms, scheduler.has_template) == (shown, end_ms, False)
+
+
+def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
+    scheduler = Scheduler.of(b"sync::::5000", 1, {})
+    for count, expected in ((3, None), (2, Kind.SCHEDULER_DEAD)):
+        last = ScheduledJob(
+            b"", is_finished=True, options=b'{"repeat":{"limit":3,"count":%d}}' % count
+        )
+        assert judge(scheduler, last, 10**6) is expected
+
+
+def test_repeatables_are_similar_only_with_the_same_data():
+    members = {b"a::::0 3 * * *": b"1", b"a::::0 4 * * *": b"1", b"a::::0 5 * * *": b"2"}
+    running = [(Scheduler.of(m, 1, {}), ScheduledJob(m, data=data)) for m, data in members.items()]
+    found = {one.pattern: kind for one, kind in duplicates(running)}
+    assert found == dict.fromkeys([b"0 3 * * *", b"0 4 * * *"], Kind.SCHEDULER_SIMILAR)
+
+
+NIGHTLY = {b"name": b"sync", b"pattern": b"0 3 * * *"}
+UUIDS = [b"0b7f6c1e-2d4a-4c58-9e3b-00000000000%d" % number for number in (1, 2)]
+
+
+def upserted(name: bytes) -> tuple[Scheduler, ScheduledJob]:
+    return Scheduler.of(name, 1, NIGHTLY | {b"ic": b"1"}), ScheduledJob(name)
+
+
+def of_bull(key: bytes) -> tuple[Scheduler, ScheduledJob]:
+    return Scheduler.of(key, 1, {}), ScheduledJob(key)
+
+
+def hashed(digit: bytes, job_id: bytes = b"") -> tuple[Scheduler, ScheduledJob]:
+    options = b'{"repeat":{"jobId":"%s"}}' % job_id if job_id else b"{}"
+    return Scheduler.of(digit * 32, 1, NIGHTLY), ScheduledJob(digit, options=options)
+
+
+@pytest.mark.parametrize(
+    ("running", "kind"),
+    [
+        ([upserted(b"acme"), upserted(b"globex")], None),
+        ([upserted(b"tenant-1"), upserted(b"tenant-2")], None),
+        ([of_bull(b"sync:acme:::0 3 * * *"), of_bull(b"sync:globex:::0 3 * * *")], None),
+        ([of_bull(b"sync:acme:::0 3 * * *"), of_bull(b"sync:globex:::0 4 * * *")], None),
+        ([hashed(b"a", b"acme"), hashed(b"b", b"globex")], None),
+        ([hashed(b"a"), hashed(b"b")], Kind.SCHEDULER_DUPLICATE),
+        ([hashed(b"a"), upserted(b"nightly")], Kind.SCHEDULER_DUPLICATE),
+        ([upserted(b"s-1790000000000"), upserted(b"s-1790000360000")], Kind.SCHEDULER_DUPLICATE),
+        ([*map(upserted, UUIDS)], Kind.SCHEDULER_RANDOM_IDS),
+        (
+            [of_bull(b"sync:acme:::0 3 * * *"), of_bull(b"sync:acme:::0 4 * * *")],
+            Kind.SCHEDULER_SIMILAR,
+        ),
+    ],
+)
+def test_custom_id_distinguishes_schedulers(running, kind):
+    assert [found for _one, found in duplicates(running)] == ([kind] * 2 if kind else [])
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_each_suggested_repair_has_a_step_and_unread_queues_have_none(kind):
+    problem = Problem(kind, QUEUE, 2, ("7",), related=QUEUE)
+    assert not {"|", "{"} & {*problem.summary}
+    for words, _note in problem.cure:
+        if words[1:2] == ("repair",) and kind is not Kind.QUEUE_REMAINS:
+            option, value = (*words[3:], True, True)[:2]
+            choices = Choices(**{option[2:].replace("-", "_"): value}) if words[3:] else Choices()
+            assert len(plan([problem], choices).steps) == 1
+            assert not plan([problem], choices, partial=[QUEUE]).steps

@@ -1,0 +1,85 @@
+"""Up to three damaged bytes are restored from the checksum, and nothing else is touched."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from sturdis.model.rdb import checksum, correction
+from sturdis.model.rdb.correction import Correction, correct
+from tests.model.rdb import bases
+from tests.model.rdb.damaging import KINDS, dice, mapped
+from tests.support.rdb_samples import COMMANDS, ONE
+from tests.support.running import SERVERS
+
+ERRORS = st.binary(min_size=1, max_size=3).filter(any)
+
+
+def xor(data: bytes, at: int, error: bytes) -> bytes:
+    """Return data with an error at an offset."""
+    copy = bytearray(data)
+    for place, byte in enumerate(error):
+        copy[at + place] ^= byte
+    return bytes(copy)
+
+
+@pytest.mark.slow
+@settings(max_examples=30)
+@given(st.binary(max_size=50_000), ERRORS, st.data())
+def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
+    whole = content + checksum.crc64(content).to_bytes(8, "little")
+    at = draw.draw(st.integers(0, len(whole) - len(error)))
+    damaged = xor(whole, at, error)
+    if any(damaged[-8:]):  # zeros mean that there is no checksum
+        found = list(correction.explain(damaged, len(whole)))
+        assert [xor(damaged, *one) for one in found] == [whole]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("commands", [b"", COMMANDS])
+def test_up_to_three_bytes_are_restored(server, commands):
+    data = bases.write(server).jobs
+    rnd = dice(1)
+    for width in (1, 2, 3) * 3:
+        error = bytes(rnd.randrange(1, 256) for _ in range(width))
+        at = rnd.randrange(len(data) - width + 1)
+        damaged = xor(data, at, error)
+        file = mapped(damaged + commands)
+        assert correct(file) == Correction(at, damaged[at : at + width], data[at : at + width])
+        assert file[:] == data + commands
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("kind", KINDS)
+def test_other_damage_is_left_as_it_is(server, kind):
+    damaged = KINDS[kind](bases.write(server).jobs, dice(2))
+    file = mapped(damaged)
+    assert correct(file) is None
+    assert file[:] == damaged
+
+
+@pytest.mark.parametrize("server", ONE)
+def test_rejects_correction_that_leaves_records_unreadable(server):
+    """The checksum is made to fit one byte, while the first string is longer than the file."""
+    data = bases.write(server).jobs
+    broken = data[:10] + b"\x80\xff\xff\xff\xff" + data[15:-8]
+    crc = checksum.crc64(xor(broken, 100, b"\x01")).to_bytes(8, "little")
+    file = mapped(broken + crc)
+    assert list(correction.explain(file, len(file))) == [(100, b"\x01")]
+    assert correct(file) is None
+    assert file[:] == broken + crc
+
+
+def test_rejects_ambiguous_corrections():
+    """A value looks like the end of an RDB and commands: one wrong byte explains each checksum."""
+    value = 0x60
+    text = b"REDIS0011\xfe\x00\x00\x03key\x40" + bytes((value,)) + b"v" * 20 + b"\xff"
+    inner = checksum.crc64(xor(text, 22, b"\x01")).to_bytes(8, "little")
+    text += (inner + COMMANDS).ljust(value - 21, b"v") + b"\xff"
+    text += checksum.crc64(xor(text, 21, b"\x02")).to_bytes(8, "little")
+    file = mapped(text)
+    found = [tuple(correction.explain(file, end)) for end in checksum.possible_ends(file)]
+    assert found == [((21, b"\x02"),), ((22, b"\x01"),)]
+    assert correct(file) is None
+    assert file[:] == text

@@ -1,0 +1,104 @@
+"""The fields of a damaged hash become neither keys nor fields of another job.
+
+These files are built byte by byte, because a server writes keys and fields in a random order.
+"""
+
+import pytest
+
+from sturdis.model.rdb.records import HASH, REDIS_HASH_WITH_TTLS, STRING
+from sturdis.model.rdb.salvage import salvage
+from sturdis.model.rdb.scan import Gap, scan
+from tests.model.rdb.damaging import PAGE, SECTOR, dice, records, untrue
+from tests.model.rdb.handmade import SELECT_0, jobs, rdb, record, string
+
+ZERO = b"\xc0\x00"
+"""The number 0. Its last byte is also the type of a string."""
+
+
+def length(number):
+    return bytes([number]) if number < 64 else (1 << 14 | number).to_bytes(2)
+
+
+def with_keys(header, count, *body):
+    return rdb(header, SELECT_0, b"\xfb", length(count), b"\0", *body)
+
+
+def large_job(number, rnd):
+    fields = {
+        b"name": string(b"mail"),
+        b"data": string(b'{"to":"%s"}' % rnd.randbytes(rnd.randrange(40, 90)).hex().encode()),
+        b"opts": string(b"{}"),
+        b"timestamp": string(b"%d" % rnd.randrange(10**12, 10**13)),
+        b"processedOn": string(b"%d" % rnd.randrange(10**12, 10**13)),
+        b"delay": ZERO,
+        b"priority": ZERO,
+    }
+    pairs = [string(name) + value for name, value in fields.items()]
+    rnd.shuffle(pairs)
+    return record(HASH, b"bull:mails:%d" % number, bytes([len(pairs)]), *pairs)
+
+
+def token(number, ttl=0):
+    return length(ttl) + string(b"user:%03d" % number) + string(b"x" * 21)
+
+
+def hash_with_ttls(count, fields):
+    earliest_expiry = (4_102_444_800_000).to_bytes(8, "little")
+    return record(REDIS_HASH_WITH_TTLS, b"tokens", earliest_expiry, length(count), *fields)
+
+
+def test_every_field_that_reads_as_a_key_is_counted():
+    tokens = hash_with_ttls(1000, map(token, range(1000)))
+    data = with_keys(b"REDIS0012", 41, jobs(range(20)), tokens, jobs(range(20, 40)))
+
+    damaged = data[:PAGE] + bytes(SECTOR) + data[PAGE + SECTOR :]
+    gaps = [item for item in scan(damaged) if isinstance(item, Gap)]
+    unreadable = sum(data[gap.start : gap.end].count(b"user:") for gap in gaps)
+
+    found = salvage(damaged)
+
+    assert found.possible_fields == 1000 - unreadable > 950
+    assert found.kept.total() == 40
+
+
+@pytest.mark.parametrize("damaged_count", range(80, 90))
+def test_fields_between_a_shortened_hash_and_a_gap_do_not_become_keys(damaged_count):
+    fields = [token(number, ttl=10 * (number == 90)) for number in range(100)]
+    tokens = hash_with_ttls(damaged_count, fields)
+    pages = [record(STRING, b"page:%d" % number, string(b"text")) for number in range(10)]
+    data = with_keys(b"REDIS0012", 51, jobs(range(20)), tokens, *pages, jobs(range(20, 40)))
+    prefixes = [key.partition(b":")[0] for _database, key in records(data)]
+    assert b"user" not in prefixes
+    assert prefixes.count(b"bull") == 40
+
+
+def test_an_id_counter_after_a_damaged_job_is_kept():
+    job = large_job(99, dice(0)).replace(b'"to"', b'"\1\1"')
+    counter = record(STRING, b"bull:mails:id", string(b"99"))
+    kept = records(with_keys(b"REDIS0011", 12, job, counter, jobs(range(10))))
+    assert (0, b"bull:mails:99") not in kept
+    assert (0, b"bull:mails:id") in kept
+
+
+@pytest.mark.parametrize(("first_key", "kept"), [(b"bull:mails:99", 20), (b"cache:page", 0)])
+def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kept):
+    first = record(STRING, first_key, string(b"x" * PAGE))
+    data = with_keys(b"REDIS0011", 21, first, jobs(range(20)))
+    assert salvage(data[:SECTOR] + bytes(SECTOR) + data[2 * SECTOR :]).kept[0] == kept
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [5, 14, 18, 22])
+def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
+    """In these files, each mixed record leaves a trace: binary text, or a false record after it.
+
+    With other seeds, two halves can form a valid job. docs/repair.md lists that as a limit.
+    """
+    rnd = dice(seed)
+    stored = [large_job(number, rnd) for number in range(100)]
+    data = with_keys(b"REDIS0011", len(stored), *stored)
+    older = b"".join(rnd.sample(stored, len(stored)))
+    truth = records(data)
+    for start in range(600):
+        damaged = data[:PAGE] + older[start : start + PAGE] + data[2 * PAGE :]
+        assert not untrue(records(damaged), truth), start

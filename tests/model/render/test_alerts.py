@@ -1,0 +1,128 @@
+"""The alerts as values: each is tried both ways, has a runbook, and asks one deployment alone."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.errors import SpecError
+from sturdis.model.render import metadata, monitoring, network, pod_scripts
+from sturdis.model.spec import Exporter, Monitoring, Spec
+from tests.support import queries
+from tests.support.alert_cases import CASES, SPEC
+from tests.tiers import ROOT
+
+pytestmark = pytest.mark.pure
+
+ALERTS = tuple(monitoring.alerts(SPEC))
+UNPROVEN = "RedisArchiveUnproven"
+"""Only where the spec has an archive; tests/model/render/test_alerts_promtool.py tries it."""
+
+every_alert = pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
+
+
+@every_alert
+def test_each_alert_has_firing_and_silent_cases(alert):
+    """Silent counts where a case moves a metric that the alert looks at."""
+    looked_at = queries.metrics(alert.expr)
+    moving = [case for case in CASES if {key.partition("{")[0] for key in case.series} & looked_at]
+    assert any(alert.name in case.alerts for case in moving)
+    assert any(alert.name not in case.alerts for case in moving)
+
+
+@every_alert
+def test_alert_selects_only_its_deployment(alert):
+    found = queries.selectors(alert.expr)
+    assert len(found) == alert.expr.count("{") > 0
+    for _metric, matchers in found:
+        assert 'namespace="redis"' in matchers
+        assert 'job="redis"' in matchers or 'persistentvolumeclaim="data-redis-0"' in matchers
+
+
+def sections() -> dict[str, str]:
+    """Give the text of each runbook by the anchor that leads to it."""
+    text = (ROOT / "docs/operations.md").read_text()
+    _before, *found = re.split(r"(?m)^### (Redis\w+)\n", text)
+    names, texts = found[::2], found[1::2]
+    assert len(set(names)) == len(names)
+    return {name: re.split(r"(?m)^## ", text)[0] for name, text in zip(names, texts, strict=True)}
+
+
+@every_alert
+def test_each_alert_has_a_runbook_with_diagnosis_and_fix(alert):
+    runbook = sections()[alert.name]
+    assert alert.rule()["annotations"]["runbook"] == f"docs/operations.md#{alert.name.lower()}"
+    for part in ("**Meaning.**", "**Impact.**", "**Diagnosis.**", "**Mitigation.**"):
+        assert part in runbook, part
+
+
+def test_every_runbook_has_an_alert():
+    several = monitoring.alerts(Spec(topology="sentinel"))
+    assert set(sections()) == {alert.name for alert in (*ALERTS, *several)} | {UNPROVEN}
+
+
+def test_includes_alerts_of_the_reference_deployment():
+    rules = {alert.name: alert.rule() for alert in monitoring.alerts(Spec())}
+    for name in ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"):
+        assert rules[name]["for"] == "5m"
+    assert rules["RedisConnectionsHigh"]["expr"].endswith(" > 100")
+    assert rules["RedisMemoryHigh"]["expr"].endswith(" > 0.8")
+    assert "RedisQueueNotServed" in rules
+    assert "RedisQueueDepthHigh" not in rules, "no queue is named"
+
+
+def test_a_rule_names_no_host():
+    assert "://" not in str(monitoring.prometheus_rule(SPEC))
+
+
+def test_the_monitor_selects_the_headless_service_and_its_port():
+    spec = Spec(name="cache", monitoring=Monitoring(exporter=Exporter(port=9200)))
+    monitor = monitoring.service_monitor(spec)
+    headless, stable = network.headless_service(spec), network.service(spec)
+    wanted = monitor["spec"]["selector"]["matchLabels"].items()
+    assert wanted <= headless["metadata"]["labels"].items()
+    assert not wanted <= stable["metadata"]["labels"].items(), "a pod must be scraped once"
+    assert monitor["metadata"]["namespace"] == headless["metadata"]["namespace"]
+    (endpoint,) = monitor["spec"]["endpoints"]
+    assert endpoint["port"] in {port["name"] for port in headless["spec"]["ports"]}
+    assert endpoint["interval"] == "30s"
+
+
+def test_series_survive_a_pod_address_change():
+    (endpoint,) = monitoring.service_monitor(Spec(name="cache"))["spec"]["endpoints"]
+    by_target = {one["targetLabel"]: one for one in endpoint["relabelings"]}
+    assert by_target["job"]["replacement"] == "cache"
+    assert by_target["instance"]["sourceLabels"] == ["__meta_kubernetes_pod_name"]
+
+
+names = st.text(st.characters(exclude_characters=":", exclude_categories=["Cs"]), min_size=1)
+
+
+@pytest.mark.slow
+@given(st.lists(names, unique=True, max_size=9))
+def test_queue_name_round_trips_through_the_script(queues):
+    script = pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=tuple(queues))))
+    assert script.isascii()
+    table = script.split("local queues = {")[1].split("\nlocal parts")[0]
+    assert [as_lua_reads(one) for one in re.findall(r'(?m)^  "(.*)",$', table)] == queues
+
+
+def as_lua_reads(text: str) -> str:
+    parts = re.split(r"\\(\d{3})", text)
+    raw = [bytes([int(part)]) if place % 2 else part.encode() for place, part in enumerate(parts)]
+    return b"".join(raw).decode()
+
+
+@pytest.mark.slow
+def test_more_names_than_a_configmap_holds_are_refused():
+    fits = tuple(f"{number:03}{'x' * 253}" for number in range(1000))
+    assert len(pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=fits)))) > 256_000
+    too_long = tuple(f"{number:03}{'ü' * 253}" for number in range(1000))
+    with pytest.raises(SpecError, match="1000 names are too long"):
+        pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=too_long)))
+
+
+def test_metadata_is_that_of_the_deployment():
+    for made in (monitoring.prometheus_rule(SPEC), monitoring.service_monitor(SPEC)):
+        assert made["metadata"] == metadata.meta(SPEC, "redis")

@@ -1,0 +1,209 @@
+"""The alerts on what the real exporter tells: of a healthy server, and of each fault."""
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.model.address import Address
+from sturdis.model.render import dashboard, monitoring, pod_scripts, redis_conf
+from sturdis.model.replies import ErrorReply
+from sturdis.model.spec import Monitoring, Spec, Thresholds
+from tests import slow_disk
+from tests.support import alert_cases, promtool, queries
+from tests.support.faults import (
+    FAULTS,
+    ODD,
+    add,
+    archive_nothing,
+    fill_a_queue,
+    url_of,
+    wait_for_the_disk,
+)
+from tests.support.promtool import Trial
+from tests.support.running import SERVERS
+from tests.support.scrapes import Scraped, exporter, scrape
+from tests.support.servers import LOOPBACK, Server, start_server
+
+pytestmark = [pytest.mark.tier("exporter"), pytest.mark.tier("promtool")]
+
+SPEC = Spec(
+    monitoring=Monitoring(
+        queues=alert_cases.QUEUES, thresholds=Thresholds(connections=10, waiting_jobs=5)
+    )
+)
+SCRAPES = 13
+"""How often each scrape is repeated: 6.5 minutes, longer than any alert waits."""
+
+SETTINGS = ("--appendonly", "yes", "--maxmemory", "200mb", "--maxmemory-policy", "noeviction")
+
+DEAF_TO_LIMITS = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
+"""Starts a server that a limit on its files' size does not kill: its writes fail."""
+
+
+@contextlib.contextmanager
+def watched(folder: Path, path: str, *before: str) -> Iterator[tuple[Server, str]]:
+    """Run a server as the deployment's and the real exporter beside it."""
+    script, every = folder.with_suffix(".lua"), folder.with_name(pod_scripts.EVERY_QUEUE)
+    script.write_text(pod_scripts.queue_script(SPEC))
+    every.write_text(pod_scripts.every_queue_script())
+    with (
+        start_server(folder, *SETTINGS, server=path, before=before) as server,
+        exporter(url_of(server), REDIS_EXPORTER_SCRIPT=f"{script},{every}") as metrics,
+    ):
+        yield server, metrics
+
+
+def fires(scraped: list[Scraped], *alerts: str) -> Trial:
+    """Let Prometheus have each scrape for a while; these alerts fire at the end, and no other."""
+    labels = {"namespace": SPEC.namespace, "job": SPEC.name}
+    expected = {alert: dict(labels) for alert in alerts}
+    for alert in expected.keys() & {"RedisQueueDepthHigh"}:
+        expected[alert]["queue"] = ODD
+    for alert in expected.keys() & set(alert_cases.OF_EVERY_QUEUE):
+        expected[alert]["queue"] = f"bull:{ODD}"
+    minute = (SCRAPES * len(scraped) - 1) // 2
+    return Trial(promtool.of_deployment(SPEC, history(scraped)), minute, expected)
+
+
+def hold(folder: Path, *trials: Trial) -> None:
+    """Have Prometheus run the alerts on what was scraped."""
+    promtool.assert_fires(monitoring.prometheus_rule(SPEC)["spec"]["groups"], trials, folder)
+
+
+def history(scraped: list[Scraped]) -> dict[str, str]:
+    """Write scrapes as promtool reads series; of the metrics that alerts look at."""
+    wanted = queries.metrics(*(alert.expr for alert in monitoring.alerts(SPEC)))
+    every = dict.fromkeys(key for one in scraped for key in one.values if key[0] in wanted)
+    return {
+        promtool.labelled(name, dict(sorted(labels))): " ".join(
+            written(one.values.get((name, labels))) for one in scraped
+        )
+        for name, labels in every
+    }
+
+
+def written(value: float | None) -> str:
+    return f"_x{SCRAPES}" if value is None else f"{value:.17g}x{SCRAPES - 1}"
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("server_path", SERVERS)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
+    bring, expected = FAULTS[fault]
+    with watched(tmp_path / "data", server_path, *DEAF_TO_LIMITS) as (server, metrics):
+        before = scrape(metrics)
+        bring(server)
+        after = scrape(metrics)
+    hold(tmp_path, fires([before, before]), fires([before, after], *expected))
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("server_path", SERVERS)
+def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
+    with watched(tmp_path / "data", server_path) as (server, metrics), contextlib.ExitStack() as on:
+        before = scrape(metrics)
+        for _ in range(11):
+            on.enter_context(Link(Address(LOOPBACK, server.port))).call("PING")
+        after = scrape(metrics)
+    hold(tmp_path, fires([before, after], "RedisConnectionsHigh"))
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.parametrize("server_path", SERVERS)
+def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
+    seen = []
+    for _ in range(5):
+        with watched(tmp_path / "data", server_path) as (_server, metrics):
+            seen.append(scrape(metrics))
+    hold(tmp_path, fires(seen[1:]), fires(seen, "RedisRestartLoop"))
+
+
+@pytest.mark.slow
+@pytest.mark.tier("compiler")
+@pytest.mark.tier("redis-server")
+def test_a_slow_disk_fires(tmp_path):
+    slow = slow_disk.library(tmp_path, "fdatasync", 2500)
+    redis = str(shutil.which("redis-server"))
+    with watched(tmp_path / "data", redis, "env", f"LD_PRELOAD={slow}") as (server, metrics):
+        before = scrape(metrics)
+        wait_for_the_disk(server)
+        after = scrape(metrics)
+    hold(tmp_path, fires([before, after], "RedisAofFsyncDelayed"))
+
+
+def test_faults_cover_every_alert_except_the_kubelets():
+    by_a_test = {"RedisConnectionsHigh", "RedisRestartLoop", "RedisAofFsyncDelayed"}
+    by_promtool = {"RedisVolumeFilling", "RedisQueueBehind", "RedisQueuesNotWatched"}
+    by_faults = {alert for _bring, expected in FAULTS.values() for alert in expected}
+    every = {alert.name for alert in monitoring.alerts(SPEC)}
+    assert every - by_faults - by_a_test == by_promtool
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_path", SERVERS)
+def test_exporter_serves_every_queried_metric(server_path, tmp_path):
+    asked = queries.metrics(
+        *(alert.expr for alert in monitoring.alerts(SPEC)),
+        *(query for panel in dashboard.panels(SPEC) for _legend, query in panel.queries),
+    )
+    with watched(tmp_path / "data", server_path) as (server, metrics):
+        assert isinstance(server.call("GET"), ErrorReply)
+        archive_nothing(server)  # replicas have figures of their own
+        served = {name for name, _labels in scrape(metrics).values}
+    missing = {name for name in asked - served if not name.startswith("kubelet_volume_stats_")}
+    assert missing == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_path", SERVERS)
+def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
+    user = ("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
+    with watched(tmp_path / "data", server_path) as (server, metrics):
+        server.call(*user)
+        login = {"REDIS_USER": "exporter", "REDIS_PASSWORD": "secret"}
+        scripts = [str(tmp_path / name) for name in ("data.lua", pod_scripts.EVERY_QUEUE)]
+        paths = ",".join(scripts)
+        with exporter(url_of(server), REDIS_EXPORTER_SCRIPT=paths, **login) as as_user:
+            fill_a_queue(server)
+            all_of_it, its_own = scrape(metrics), scrape(as_user)
+    assert {name for name, _labels in its_own.values} == {name for name, _ in all_of_it.values}
+    for script in scripts:
+        assert its_own.value("redis_script_result", filename=script) == 1
+    assert {"err": "NOPERM"} not in map(dict, its_own.labelled("redis_errors_total"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_path", SERVERS)
+def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
+    with watched(tmp_path / "data", server_path) as (server, metrics):
+        fill_a_queue(server)
+        asyncio.run(add(server, 4, delay=3_600_000))
+        server.call("LPUSH", f"bull:{ODD}:paused", "as BullMQ 5 does")
+        server.call("SET", "bull:mails:wait", "no queue's")
+        scraped = scrape(metrics)
+        server.call("CONFIG", "SET", "maxmemory", 1)
+        full = scrape(metrics)
+    for one in (scraped, full):
+        counted = {
+            dict(labels)["key"]: value
+            for (name, labels), value in one.values.items()
+            if name == "redis_script_values" and pod_scripts.EVERY_QUEUE not in str(labels)
+        }
+        assert counted == {"mails": 0, ODD: 7}
+
+
+@pytest.mark.tier("embedded")
+def test_script_skips_search_over_100000_keys(tmp_path):
+    with start_server(tmp_path / "data", "--enable-debug-command", "yes") as server:
+        server.call("DEBUG", "POPULATE", 100_001)
+        told = server.call("EVAL", pod_scripts.every_queue_script(), 0)
+    assert told == (b"unsearched", b"100001")

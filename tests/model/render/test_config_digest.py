@@ -1,0 +1,57 @@
+"""The digest that replaces a pod follows the code of its scripts, and not their comments."""
+
+import subprocess
+
+import pytest
+
+from sturdis.model.render import objects, workload
+from sturdis.model.spec import file
+
+SPEC = file.parse(
+    "{topology: sentinel, archive: {store: 's3://jobs/a'}, tools: {image: 'sturdis:1'},"
+    " access: {tlsSecret: tls}, monitoring: {queues: ['a -- b # c']}}",
+    source="sturdis.yaml",
+)
+CONFIG = objects.deployment(SPEC)["configmap.yaml"]
+
+
+def restarts(name, old, new):
+    files = CONFIG["data"]
+    assert old in files[name]
+    edited = CONFIG | {"data": files | {name: files[name].replace(old, new)}}
+    return workload.stateful_set(SPEC, edited) != workload.stateful_set(SPEC, CONFIG)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("start.sh", " # ", " # reworded "),
+        ("start.sh", "set -eu\n", "set -eu # it's new\n\n  # and so is this\n"),
+        ("probe.sh", "# Written", "#\n# Made"),
+        ("every-queue.lua", "-- ", "-- reworded "),
+        ("redis.conf", "# Source:", "# See"),
+    ],
+)
+def test_a_changed_comment_keeps_the_pod(name, old, new):
+    assert not restarts(name, old, new)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("start.sh", '"#${digest%% *}"', '"#$digest"'),
+        ("start.sh", " #${digest%% *}", " #$digest"),
+        ("every-queue.lua", "flags=no-writes", "flags=allow-oom"),
+        ("queues.lua", "b # c", "b # d"),
+        ("redis.conf", "appendfsync everysec", "appendfsync always"),
+    ],
+)
+def test_changed_code_replaces_the_pod(name, old, new):
+    assert restarts(name, old, new)
+
+
+@pytest.mark.parametrize("name", [name for name in CONFIG["data"] if name.endswith(".sh")])
+def test_no_quoted_text_is_taken_for_a_comment(name):
+    code = workload.without_comments(name, CONFIG["data"][name])
+    parsed = subprocess.run(["sh", "-n"], input=code, capture_output=True, text=True, check=False)
+    assert parsed.returncode == 0, parsed.stderr

@@ -1,0 +1,165 @@
+"""The settings and probes for operators, on real servers."""
+
+import contextlib
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from sturdis.access import scratch
+from sturdis.access.local import ports
+from sturdis.access.redis.client import Link
+from sturdis.model.render import operators
+from sturdis.model.replies import text, texts
+from sturdis.model.spec import Spec
+from tests.support.running import SERVERS, sturdis
+from tests.support.running import program as wrapped
+from tests.support.servers import LOOPBACK, PATIENCE, Server, answers, start_server, wait_until
+
+OWN = """\
+timeout 0
+tcp-keepalive 60
+save 900 1
+save 300 10
+save 60 10000
+Appendonly yes
+Appendfilename "Appendonly.aof"
+include {additional}
+"""
+"""What redis-operator v0.26.0 writes itself, before the further settings."""
+
+
+@pytest.mark.parametrize("program", SERVERS)
+def test_extra_settings_take_precedence(tmp_path, program):
+    additional, conf = tmp_path / "additional.conf", tmp_path / "redis.conf"
+    additional.write_text(operators.additional_config(Spec()))
+    conf.write_text(OWN.format(additional=additional))
+    wrapper = wrapped(tmp_path / "server", f'exec {program} {conf} "$@"')
+    (tmp_path / "data").mkdir()
+    with scratch.serving(wrapper, tmp_path / "data", ()) as (link, _address):
+        found = {name: setting(link, name) for name in ("save", "appendonly", "maxmemory-policy")}
+        assert found == {"save": "", "appendonly": "yes", "maxmemory-policy": "noeviction"}
+        assert int(setting(link, "maxmemory")) == 644_245_094
+        reply = text(link.call("SET", "a", "1"))
+        assert reply.startswith("NOREPLICAS"), "a master that is cut off takes no writes"
+
+
+def setting(link: Link, name: str) -> str:
+    _name, value = texts(link.call("CONFIG", "GET", name))
+    return value
+
+
+PASSWORD = "a-test-password"
+CLOSED = ("--requirepass", PASSWORD, "--masterauth", PASSWORD)
+
+
+def cli(server: Server, *words: object) -> str:
+    command = ["redis-cli", "-h", LOOPBACK, "-p", str(server.port), *map(str, words)]
+    environment = {"PATH": os.environ["PATH"], "REDISCLI_AUTH": PASSWORD}
+    return subprocess.check_output(command, env=environment, text=True).strip()
+
+
+def passes(script: str, port: int, password: str = PASSWORD) -> bool:
+    """Run a probe with the variables that redis-operator 0.25 and 0.26 give a container."""
+    environment = {
+        "PATH": os.environ["PATH"],
+        "REDIS_PASSWORD": password,
+        "SENTINEL_PORT": str(port),
+        "MASTER_GROUP_NAME": "redis",
+        "PORT": "6379",
+    }
+    command = script.replace("-h 127.0.0.1", f"-h 127.0.0.1 -p {port}")
+    run = subprocess.run(["sh", "-c", command], capture_output=True, env=environment, check=False)
+    return run.returncode == 0
+
+
+@pytest.mark.tier("redis-server")
+def test_a_replica_is_unready_only_while_it_waits_for_a_live_master(tmp_path):
+    delayed = ("--repl-diskless-sync-delay", "600")
+    with start_server(tmp_path / "master", *CLOSED, *delayed, ready="-NOAUTH") as master:
+        assert passes(operators.ALIVE, master.port)
+        assert passes(operators.READY, master.port)
+        assert not passes(operators.READY, master.port, "another")
+        follow = ("--replicaof", f"{LOOPBACK} {master.port}")
+        with start_server(tmp_path / "replica", *CLOSED, *follow, ready="-NOAUTH") as replica:
+            assert passes(operators.ALIVE, replica.port)
+            wait_until(lambda: not passes(operators.READY, replica.port), "unready", every=0.5)
+            cli(master, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+            wait_until(lambda: "connected" in cli(replica, "ROLE"), "its data", every=0.5)
+            assert passes(operators.READY, replica.port)
+            master.kill()
+            wait_until(lambda: "connected" not in cli(replica, "ROLE"), "a broken link")
+            assert passes(operators.READY, replica.port), "or the operator would not relink it"
+
+
+@pytest.mark.tier("redis-server")
+def test_a_server_that_loads_is_alive_and_not_ready(tmp_path):
+    with start_server(tmp_path) as server:
+        server.call("EVAL", "for i = 1, 10000 do redis.call('SET', i, i) end", 0)
+        server.call("SAVE")
+    assert not passes(operators.ALIVE, server.port), "nothing answers"
+    assert not passes(operators.READY, server.port)
+    slow = ("--key-load-delay", "10000", "--loading-process-events-interval-bytes", "1024")
+    with start_server(tmp_path, *CLOSED, *slow, ready="-NOAUTH") as loading:
+        assert cli(loading, "PING").startswith("LOADING")
+        assert passes(operators.ALIVE, loading.port)
+        assert not passes(operators.READY, loading.port)
+
+
+def sentinel_entry(folder: Path, port: int, master: str) -> list[str]:
+    """Return a stand-in for the entry script of the operator's image, which only appends."""
+    conf = folder / "sentinel.conf"
+    settings = f"bind {LOOPBACK}\nport {port}\ndir {folder}\nrequirepass {PASSWORD}\n"
+    (folder / "entry").write_text(
+        f"echo '{settings}sentinel monitor redis {master} 2' >> {conf}\n"
+        f"exec redis-server {conf} --sentinel\n"
+    )
+    return ["bash", str(folder / "entry")]
+
+
+@contextlib.contextmanager
+def sentinel(command: list[str], port: int, **variables: str) -> Iterator[Server]:
+    environment = {"PATH": os.environ["PATH"], **variables}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: answers(port, process, "-NOAUTH"), "a sentinel")
+            yield Server(port, process)
+        finally:
+            process.kill()
+
+
+@pytest.mark.tier("redis-server")
+def test_sentinel_is_ready_with_a_master_and_survives_restart(tmp_path):
+    port, master_port = ports.free_port(), ports.free_port()
+    entry = sentinel_entry(tmp_path, port, f"0.0.0.0 {master_port}")
+    ready = operators.SENTINEL_READY.replace("$PORT", str(master_port))
+    resume = tmp_path / operators.RESUME_KEY
+    resume.write_text(  # as in a container, where it is process 1
+        operators.RESUME.replace("$$ = 1", "1 = 1")
+        .replace("/etc/redis", str(tmp_path))
+        .replace("redis-sentinel", "redis-server")
+        .replace(".conf\nfi", ".conf --sentinel\nfi")
+    )
+    with sentinel(entry, port, BASH_ENV=str(resume)) as first:
+        assert passes(operators.SENTINEL_ALIVE, port)
+        assert not passes(ready, port)
+        cli(first, "SENTINEL", "REMOVE", "redis")
+        assert not passes(ready, port)
+        cli(first, "SENTINEL", "MONITOR", "redis", LOOPBACK, master_port, 2)
+        assert passes(ready, port)
+    assert not passes(operators.SENTINEL_ALIVE, port)
+    with sentinel(entry, port, BASH_ENV=str(resume)):
+        assert passes(ready, port)
+    bare = subprocess.run(entry, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    assert "Duplicate master name" in bare.stdout + bare.stderr
+
+
+def test_cli_states_the_drawbacks_first():
+    shown = sturdis("render", "--as", "dragonfly")
+    assert shown.returncode == 0
+    assert shown.stdout.startswith("# there is no append-only file")
+    assert "warning: there is no append-only file" in shown.stderr
+    refused = sturdis("render", "--as", "operator", "--helm")
+    assert "--helm and --as exclude each other" in refused.stderr

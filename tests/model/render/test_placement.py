@@ -1,0 +1,157 @@
+"""What ordinary clusters ask of a deployment: where its pod runs, its volume, its labels."""
+
+from typing import Any
+
+import pytest
+import yaml
+
+from sturdis.deploy.gitops import tree
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import objects
+from sturdis.model.render.objects import Source
+from sturdis.model.spec import file as specfile
+
+pytestmark = pytest.mark.pure
+
+
+def deployment(text: str) -> dict[str, Manifest]:
+    return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+
+
+def pod_of(text: str) -> Any:
+    return deployment(text)["statefulset.yaml"]["spec"]["template"]["spec"]
+
+
+def test_the_pod_runs_where_the_spec_says():
+    pod = pod_of("""\
+pod:
+  nodeSelector: {disk: ssd}
+  tolerations: [{key: dedicated, value: redis, effect: NoSchedule}, {operator: Exists}]
+  affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {}}}
+  priorityClass: important
+  pullSecrets: [registry]
+""")
+    assert pod["nodeSelector"] == {"disk": "ssd"}
+    assert pod["tolerations"] == [
+        {"key": "dedicated", "value": "redis", "effect": "NoSchedule"}, {"operator": "Exists"},
+    ]  # fmt: skip
+    assert list(pod["affinity"]) == ["nodeAffinity"]
+    assert pod["priorityClassName"] == "important"
+    assert pod["imagePullSecrets"] == [{"name": "registry"}]
+
+
+def eviction_seconds(pod: Any) -> dict[str, int | None]:
+    """Return the seconds for each taint of a lost node: Kubernetes uses the first that matches."""
+    return {
+        taint: next(
+            toleration.get("tolerationSeconds")
+            for toleration in pod["tolerations"]
+            if toleration.get("key") in (None, f"node.kubernetes.io/{taint}")
+        )
+        for taint in ("not-ready", "unreachable")
+    }
+
+
+@pytest.mark.parametrize("profile", ["full", "plain"])
+def test_lost_node_toleration_precedes_the_catch_all(profile):
+    keys = "{lostNodeSeconds: 5, tolerations: [{operator: Exists}]}"
+    pod = pod_of(f"profile: {profile}\npod: {keys}")
+    assert eviction_seconds(pod) == {"not-ready": 5, "unreachable": 5}
+
+
+@pytest.mark.parametrize("file", ["archive.yaml", "watch.yaml"])
+def test_archiver_and_watch_leave_lost_nodes_and_avoid_servers(file):
+    rendered = deployment("""\
+archive: {store: "s3://jobs/prod"}
+monitoring: {watch: {secret: urls}}
+tools: {image: "sturdis:1"}
+""")
+    pod = rendered[file]["spec"]["template"]["spec"]
+    assert eviction_seconds(pod) == {"not-ready": 10, "unreachable": 10}
+    (avoided,) = pod["affinity"]["podAntiAffinity"][
+        "preferredDuringSchedulingIgnoredDuringExecution"
+    ]
+    servers = rendered["statefulset.yaml"]["spec"]["selector"]
+    assert avoided["podAffinityTerm"]["labelSelector"] == servers
+
+
+@pytest.mark.parametrize(
+    ("written", "rendered"), [("0.5", "500m"), ("2", "2"), ("1500m", "1500m"), ("'2.0'", "2")]
+)
+def test_cpu_quantities_are_canonical(written, rendered):
+    server, _exporter = pod_of(f"pod: {{cpu: {written}}}")["containers"]
+    assert server["resources"]["requests"]["cpu"] == rendered
+    assert "cpu" not in server["resources"]["limits"]
+
+
+def test_server_cpu_limit_gives_every_container_one():
+    for container in pod_of("pod: {cpuLimit: 2}")["containers"]:
+        assert container["resources"]["limits"]["cpu"]
+
+
+def test_spec_labels_and_annotations_reach_every_object():
+    found = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
+    pod = found["statefulset.yaml"]["spec"]["template"]
+    for manifest in (*found.values(), pod):
+        assert manifest["metadata"]["labels"]["release"] == "monitoring"
+        assert manifest["metadata"]["annotations"]["example.com/team"] == "jobs"
+
+
+def test_labels_do_not_change_selectors_or_claim_templates():
+    before, after = (deployment(text)["statefulset.yaml"] for text in ("", "labels: {a: b}"))
+    for fixed in ("selector", "volumeClaimTemplates"):
+        assert before["spec"][fixed] == after["spec"][fixed]
+
+
+def test_null_storage_class_uses_the_cluster_default():
+    (template,) = deployment("storage: {class: null}")["statefulset.yaml"]["spec"][
+        "volumeClaimTemplates"
+    ]
+    assert "storageClassName" not in template["spec"]
+
+
+def test_an_existing_claim_is_mounted_and_no_other_is_made():
+    found = deployment("storage: {existingClaim: jobs}")
+    workload = found["statefulset.yaml"]["spec"]
+    assert "volumeClaimTemplates" not in workload
+    volume = {"name": "data", "persistentVolumeClaim": {"claimName": "jobs"}}
+    assert volume in workload["template"]["spec"]["volumes"]
+    assert 'persistentvolumeclaim="jobs"' in str(found["prometheusrule.yaml"])
+
+
+def test_alerts_link_to_the_configured_runbook_url():
+    found = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
+    (group,) = found["prometheusrule.yaml"]["spec"]["groups"]
+    links = [rule["annotations"]["runbook_url"] for rule in group["rules"]]
+    assert links[0] == "https://wiki.local/redis#redisdown"
+
+
+def test_disabling_argo_cd_changes_nothing_else():
+    file = specfile.read("", source="sturdis.yaml")
+    whole, rest = (tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None))
+    assert whole.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
+    assert rest.items() <= whole.items()
+
+
+def test_environment_can_reset_storage_class_and_drop_a_label():
+    file = specfile.read(
+        "labels: {a: b, c: d}\nenvironments: {prod: {storage: {class: null}, labels: {a: null}}}",
+        source="sturdis.yaml",
+    )
+    prod = file.deployment("prod").spec
+    assert (prod.storage.storage_class, prod.labels) == (None, {"c": "d"})
+    assert file.base.spec.storage.storage_class == "longhorn-replicated"
+    written = tree.tree(file, None)[
+        "apps/infrastructure/redis/overlays/prod/statefulset.patch.yaml"
+    ]
+    assert "storageClassName" in str(yaml.safe_load(written))
+
+
+def test_tls_port_is_separate_from_the_probe_port():
+    found = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
+    assert [port["port"] for port in found["service.yaml"]["spec"]["ports"]] == [6379, 6380]
+    clients, _metrics = found["networkpolicy.yaml"]["spec"]["ingress"]
+    assert [port["port"] for port in clients["ports"]] == ["redis", "redis-tls"]
+    volumes = found["statefulset.yaml"]["spec"]["template"]["spec"]["volumes"]
+    assert {"name": "tls", "secret": {"secretName": "redis-tls", "defaultMode": 0o440}} in volumes
+    assert "tls-port 6380" in found["configmap.yaml"]["data"]["redis.conf"].splitlines()

@@ -1,0 +1,82 @@
+"""What scan.awk says of a file's end, held against sturdis.model.aof/scan."""
+
+import random
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+
+from sturdis.access.local import binaries
+from sturdis.model.aof import resp
+from sturdis.model.aof.scan import Scan, Tail, scan, torn_bytes
+from sturdis.model.render import scripts
+from tests.support import shells
+from tests.support.append_only import EXEC, MULTI, UNITS, command
+from tests.support.shells import SHELLS
+
+pytestmark = [
+    pytest.mark.tier("embedded"),
+    pytest.mark.parametrize("shell_name", SHELLS, scope="module"),
+]
+
+SCAN = Path(scripts.__path__[0], "scan.awk")
+NEVER = b"|".join(resp.NEVER_WRITTEN).decode()
+SCRIPT = f"""tr '\\000\\001' '\\001\\002' | awk -v size="$1" -v never='{NEVER}' -f '{SCAN}'"""
+SET = command(b"SET", b"k", b"v")
+
+Judge = Callable[[bytes], Scan]
+
+
+@pytest.fixture(scope="module")
+def judge(shell_name, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("image")
+    shell = shells.shell(shell_name, str(binaries.find_embedded()), folder)
+
+    def judged(text: bytes) -> Scan:
+        answer = subprocess.run(
+            [*shell.command, "-c", SCRIPT, "sh", str(len(text))],
+            input=text, capture_output=True, check=True, env={"PATH": shell.path},
+        )  # fmt: skip
+        assert not answer.stderr
+        kind, safe, odd, torn = answer.stdout.decode().split()
+        assert int(torn) == torn_bytes([text]) or kind in ("nuls", "corrupt")
+        return Scan(len(text), int(safe), Tail[kind.upper()], int(odd))
+
+    return judged
+
+
+@pytest.mark.slow
+@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    units=UNITS,
+    cut=st.integers(0, 400),
+    behind=st.sampled_from([b"", bytes(1), bytes(700), b"\x01", b"\n", SET, MULTI, b"#TS:1\n"]),
+    swapped=st.one_of(st.none(), st.tuples(st.integers(0, 400), st.binary(min_size=1, max_size=2))),
+)
+@example(units=[b"*1\r\n$3\r\nx\n\n"], cut=0, behind=b"", swapped=None)
+@example(units=[MULTI, command(b"a\nMULTI"), EXEC], cut=0, behind=b"", swapped=None)
+@example(units=[command(b"SET", b"k\r\n*1\r\n*2\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
+@example(units=[command(b"SET", b"k\r\n*12345678901\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
+def test_script_matches_python_on_file_tails(units, cut, behind, swapped, judge):
+    text = b"".join(units)
+    text = text[: max(0, len(text) - cut)] + behind
+    if swapped:
+        at, new = swapped
+        text = text[: -at - 1] + new + text[len(text) - at :]
+    if text:
+        assert judge(text) == scan([text])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_script_matches_python_on_any_changed_or_lost_byte(seed, judge):
+    whole = MULTI + SET + command(b"HSET", b"h", bytes(range(64)), b"") + EXEC + b"#TS:17\r\n" + SET
+    chance = random.Random(seed)  # noqa: S311  nothing secret
+    for _ in range(60):
+        at = chance.randrange(len(whole))
+        new = chance.choice((b"", b"\0", b"\r", b"\n", b"0", b"9", b"*", b"$", b"#", b"\xff"))
+        text = whole[:at] + new + whole[at + 1 : chance.choice((None, -1, -9))]
+        assert judge(text) == scan([text]), text

@@ -1,0 +1,165 @@
+"""The archiver's pod in each kind of deployment, and the pod that runs a command for --context."""
+
+import click
+import pytest
+
+from sturdis.cli import main
+from sturdis.cli.shared.in_cluster import implied_words, localized, posix_zone, typed_words
+from sturdis.data.restore.in_cluster import failure
+from sturdis.errors import SpecError, UsageError
+from sturdis.model.commands import Commands
+from sturdis.model.render import objects, task_pod
+from sturdis.model.spec import file as specfile
+
+pytestmark = pytest.mark.pure
+
+STORE = "s3://jobs/redis"
+TARGET = "redis://sturdis@redis-headless.redis.svc:26379"
+OWN = "--server=/engine/server --target=URL"
+SAFE = "age1ujky8htwzg0an7xte0rtm7zj5sqpes9sxpjgd3stlt5grnuz0yksv04ad8"
+OF_A_ROLE = "serviceAccount: backup, region: eu-west-1, endpoint: 'https://s3.corp', caSecret: corp"
+
+
+def rendered(keys="secret: bucket", more=""):
+    text = f"archive: {{store: '{STORE}', {keys}}}\ntools: {{image: 'sturdis:1'}}\n{more}"
+    return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+
+
+def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
+    found = rendered(OF_A_ROLE)
+    task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
+    for pod in (found["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
+        (container,) = pod["containers"]
+        environ = {one["name"]: one.get("value") for one in container["env"]}
+        assert (pod["serviceAccountName"], pod["securityContext"]["fsGroup"]) == ("backup", 65532)
+        assert (environ["AWS_REGION"], environ["AWS_ENDPOINT_URL"]) == (
+            "eu-west-1",
+            "https://s3.corp",
+        )
+        (volume,) = (one for one in pod["volumes"] if "secret" in one)
+        (item,) = volume["secret"]["items"]
+        (mount,) = (one for one in container["volumeMounts"] if one["name"] == volume["name"])
+        assert environ["AWS_CA_BUNDLE"] == f"{mount['mountPath']}/{item['path']}"
+
+
+def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
+    found = rendered(f"keySecret: sealed, recipients: [{SAFE}]")
+    task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
+    archiver = found["archive.yaml"]["spec"]["template"]["spec"]
+    for pod in (archiver, task["spec"]):
+        (container,) = pod["containers"]
+        (volume,) = (one for one in pod["volumes"] if "secret" in one)
+        (mount,) = (one for one in container["volumeMounts"] if one["name"] == volume["name"])
+        path = f"{mount['mountPath']}/{volume['secret']['items'][0]['path']}"
+        assert {"name": "STURDIS_KEY_FILE", "value": path} in container["env"]
+        assert {"name": "STURDIS_RECIPIENTS", "value": SAFE} in container["env"]
+    assert f"--key-file {path} --recipient {SAFE}" in " ".join(archiver["containers"][0]["args"])
+    assert task_pod.archived_by(found["archive.yaml"]).store == STORE
+    assert [name for name, one in found.items() if "sealed" in str(one)] == ["archive.yaml"]
+    with pytest.raises(SpecError) as caught:
+        rendered(f"recipients: [{SAFE}]")
+    assert "it needs keySecret" in caught.value.why
+
+
+def test_task_is_a_server_client_and_not_an_archive_endpoint():
+    found = rendered(more="access: {networkPolicy: true}")
+    task = task_pod.pod("task", found["archive.yaml"], None, {})
+    labels = task["metadata"]["labels"].items()
+    admitted = found["networkpolicy.yaml"]["spec"]["ingress"][0]["from"][0]["podSelector"]
+    assert admitted["matchLabels"].items() <= labels
+    assert not found["archive-service.yaml"]["spec"]["selector"].items() <= labels
+    assert "initContainers" not in task["spec"]
+
+
+def test_group_is_reached_by_sentinels_and_keeps_the_archive_owner():
+    closed = "access: {passwordSecret: logins}"
+    single, group = (rendered(more=more)["archive.yaml"] for more in (closed, "topology: sentinel"))
+    assert task_pod.archived_by(group) == task_pod.Archived(STORE, TARGET)
+    arguments = group["spec"]["template"]["spec"]["containers"][0]["args"]
+    assert arguments[-2] == task_pod.archived_by(single).target
+
+
+def test_sentinel_group_rejects_max_loss():
+    with pytest.raises(SpecError, match=r"archive\.maxLoss"):
+        rendered("maxLoss: 10s", "topology: sentinel")
+
+
+@pytest.mark.parametrize(
+    ("printed", "shown"),
+    [
+        (
+            f"undo     sturdis restore {STORE} --to ab12:7 --into {TARGET} --replace\n",
+            "undo     sturdis restore --context prod --to ab12:7\n",
+        ),
+        (
+            f'{{"do": "sturdis archive prune --days 3 --yes {STORE}"}}',
+            '{"do": "sturdis archive prune --context prod --days 3 --yes"}',
+        ),
+        ("`sturdis archive list STORE` shows", "`sturdis archive list --context prod` shows"),
+        ("`sturdis queues resume QUEUE` lets", "`sturdis queues resume --context prod QUEUE` lets"),
+        (f"sturdis restore {STORE}/old --yes", f"sturdis restore --context prod {STORE}/old --yes"),
+        (f"sturdis archive run {TARGET} {STORE}", None),
+        (f"the archive at {STORE} cannot be used", None),
+    ],
+)
+def test_advice_from_the_pod_works_locally(printed, shown):
+    assert localized(printed, Commands(context="prod"), (STORE, TARGET)) == (shown or printed)
+
+
+def in_the_pod(line):
+    """Return the command line that the pod gets for one that is typed with --context."""
+    ctx, words = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
+    while isinstance(group := ctx.command, click.Group):
+        name = words.pop(0)
+        command = group.get_command(ctx, name)
+        ctx = click.Context(command, ctx, name)
+    command.parse_args(ctx, words)
+    return " ".join([*typed_words(ctx), *implied_words(ctx, task_pod.Archived(STORE, "URL"))])
+
+
+@pytest.mark.parametrize(
+    ("line", "sent"),
+    [
+        ("archive list --json", f"archive list --json -- {STORE}"),
+        ("archive prove", f"archive prove {OWN} -- {STORE}"),
+        ("restore --all-queues", f"restore --all-queues {OWN} -- {STORE}"),
+        (
+            "archive missing --since 1h",
+            f"archive missing --since=3600.000000s {OWN} -- {STORE}",
+        ),
+        (
+            "restore s3://old --to 2026-12-17T14:02+01:00 --no-pause -y",
+            f"restore --to=2026-12-17T13:02:00.000Z --no-pause --yes {OWN} --replace -- s3://old",
+        ),
+        (
+            "restore --queue a --queue b",
+            f"restore --queue=a --queue=b {OWN} -- {STORE}",
+        ),
+    ],
+)
+def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):
+    assert in_the_pod(line) == sent
+
+
+@pytest.mark.parametrize("line", ["restore --into here", "archive missing --export jobs.jsonl"])
+def test_rejects_local_files(line):
+    with pytest.raises(UsageError, match="cannot be combined with --context"):
+        in_the_pod(line)
+
+
+def test_pod_gets_the_local_time_zone_with_dst():
+    assert posix_zone(":Europe/Berlin") == "CET-1CEST,M3.5.0,M10.5.0/3"
+
+
+@pytest.mark.parametrize(
+    ("state", "why"),
+    [
+        ({"waiting": {"reason": "PodInitializing"}}, ""),
+        ({"terminated": {"reason": "Completed", "exitCode": 0}}, ""),
+        ({"waiting": {"reason": "ErrImagePull", "message": "404"}}, "server: ErrImagePull: 404"),
+        ({"terminated": {"reason": "Error", "exitCode": 1}}, "server: Error"),
+    ],
+)
+def test_a_pod_that_cannot_start_is_not_waited_for(state, why):
+    status = {"phase": "Pending", "initContainerStatuses": [{"name": "server", "state": state}]}
+    assert failure({"status": status}) == why

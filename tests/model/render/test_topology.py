@@ -1,0 +1,47 @@
+"""`render` says what must happen before a change of topology is pushed."""
+
+import pytest
+
+from sturdis.deploy.gitops import run
+
+pytestmark = pytest.mark.pure
+
+HEAD = "gitops: {application: false}\n"
+CLOSED = "access: {passwordSecret: auth}\n"
+BASE_ALONE = "environments: {}\n"
+
+
+def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
+    file = folder / "sturdis.yaml"
+    for text in (before, after):
+        file.write_text(HEAD + text)
+        plan = run.render(folder, spec_file=file, agree=lambda _plan: None, helm=helm)
+    return "\n".join(plan.warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("helm", [False, True])
+def test_scale_down_requires_a_handover(tmp_path, helm):
+    one = CLOSED + BASE_ALONE
+    told = warnings(tmp_path, f"{one}topology: sentinel\n", one, helm=helm)
+    assert "A plain sync" in told
+    assert "sturdis apply --prepare " in told
+    assert "loses its password" not in told
+
+
+def test_only_the_environment_that_changes_is_named(tmp_path):
+    spec = CLOSED + "environments: {stage: {}, prod: {topology: %s}}\n"
+    told = warnings(tmp_path, spec % "sentinel", spec % "single")
+    assert "--prepare --env prod" in told
+    assert "stage" not in told
+
+
+def test_reports_password_added_or_removed_with_sentinels(tmp_path):
+    three = f"{BASE_ALONE}topology: sentinel\n"
+    assert "do not push" in warnings(tmp_path, BASE_ALONE, three)
+    assert "passwordSecret: redis-passwords" in warnings(tmp_path, three, BASE_ALONE)
+
+
+def test_other_changes_give_no_topology_note(tmp_path):
+    three = f"{CLOSED}{BASE_ALONE}topology: sentinel\n"
+    assert not warnings(tmp_path, three, f"{three}memory: {{limit: 2Gi}}\n")

@@ -1,0 +1,110 @@
+"""What the scripts of a pod do with a volume that was used with the other topology."""
+
+import contextlib
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from sturdis.access.local import binaries, ports
+from sturdis.model.render import hand_over, scripts
+from tests.support import shells, start_corpus
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.start_script import code, contents, run, write
+
+pytestmark = pytest.mark.tier("embedded")
+
+SUSPENDED = f"sentinel down-after-milliseconds redis.redis {hand_over.SUSPENDED_DOWN_AFTER}\n"
+ACTIVE = "sentinel down-after-milliseconds redis.redis 2000\n"
+USER = ("--user", "sturdis", "on", ">secret", "+@all")
+
+
+def volume(data: Path, *, sentinel: str = SUSPENDED, marked: bool = True, conf: str = "") -> Path:
+    """Write the volume of one of several servers."""
+    write(data, start_corpus.folder())
+    (data / "sentinel").mkdir()
+    (data / "sentinel/sentinel.conf").write_text(sentinel)
+    (data / "redis.conf").write_text(conf)
+    if marked:
+        (data / "handed-over").touch()
+    return data
+
+
+@pytest.fixture(params=shells.SHELLS)
+def shell(request, tmp_path):
+    return shells.shell(request.param, str(binaries.find_embedded()), tmp_path / "image")
+
+
+def test_a_single_server_takes_a_volume_that_was_handed_over(shell, tmp_path):
+    data = volume(tmp_path / "data")
+    assert not code(run(shell, data))
+    assert contents(data) == start_corpus.folder()
+
+
+@pytest.mark.parametrize(
+    "state", [{"marked": False}, {"sentinel": ACTIVE}, {"conf": "replicaof 10.0.0.1 6379\n"}]
+)
+def test_single_server_rejects_a_possibly_stale_volume(state, shell, tmp_path):
+    data = volume(tmp_path / "data", **state)
+    before = contents(data)
+    assert code(run(shell, data)) == "data.foreign"
+    assert contents(data) == before
+
+
+def retiring(data: Path, server_port: int, sentinel_port: int) -> subprocess.Popen[str]:
+    """Start what the two containers of the second pod do before anything else."""
+    parts = (Path(scripts.__path__[0], name) for name in ("topology.sh", "left_over.sh"))
+    script = (
+        f"set -eu; data={data} parts={data}/appendonlydir master_name=redis.redis POD=redis-1\n"
+        f"ADDRESSES='{LOOPBACK} b c' STURDIS_PASSWORD=secret\n"
+        f"server_port={server_port} sentinel_port={sentinel_port}\n"
+        f"program() {{ command -v redis-cli; }}\n{''.join(map(Path.read_text, parts))}"
+        "retire_earlier_sentinel; retire_earlier_data"
+    )
+    return subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True)
+
+
+def is_retired(data: Path) -> bool:
+    kept = {f"earlier-1/{name}": content for name, content in start_corpus.folder().items()}
+    return contents(data) == kept
+
+
+@pytest.mark.tier("redis-server")
+@pytest.mark.parametrize("marked", [True, False])
+def test_volume_is_stale_when_the_first_pod_is_standalone(marked, tmp_path):
+    data = volume(tmp_path / "data", sentinel=SUSPENDED if marked else ACTIVE, marked=marked)
+    with start_server(tmp_path / "first", *USER) as first:
+        retiring(data, first.port, ports.free_port()).communicate()
+    assert is_retired(data)
+
+
+@pytest.mark.tier("redis-server")
+@pytest.mark.parametrize("is_up", [True, False])
+def test_member_keeps_its_volume_with_or_without_the_first_pod(is_up, tmp_path):
+    data, port = volume(tmp_path / "data", sentinel=ACTIVE, marked=False), ports.free_port()
+    before = contents(data)
+    member = start_server(tmp_path / "first", *USER, "--replica-announce-ip", LOOPBACK, port=port)
+    with member if is_up else contextlib.nullcontext():
+        process = retiring(data, port, ports.free_port())
+        process.communicate()
+    assert (process.returncode, contents(data)) == (0, before)
+
+
+@pytest.mark.tier("redis-server")
+def test_handed_over_volume_waits_for_the_first_pod(tmp_path):
+    data, port = volume(tmp_path / "data"), ports.free_port()
+    with retiring(data, port, ports.free_port()) as process:
+        assert process.stdout is not None
+        assert "waiting for redis-0" in process.stdout.readline()
+        with start_server(tmp_path / "first", *USER, port=port):
+            process.communicate()
+    assert is_retired(data)
+
+
+@pytest.mark.tier("redis-server")
+def test_restarted_new_replica_keeps_no_copy(tmp_path):
+    conf = f"replicaof {LOOPBACK} 6379\n"
+    data = volume(tmp_path / "data", sentinel=ACTIVE, marked=False, conf=conf)
+    with start_server(tmp_path / "first", *USER) as first:
+        retiring(data, first.port, ports.free_port()).communicate()
+    assert contents(data).items() >= start_corpus.folder().items()

@@ -1,0 +1,132 @@
+import json
+import os
+import sys
+from pathlib import Path
+
+import jsonschema_rs
+import pytest
+
+from sturdis.model.spec import load
+from tests.support.running import error_code, sturdis
+
+SPEC = """memory:
+  limit: 512Mi
+environments:
+  prod:
+    memory:
+      limit: 256Mi
+"""
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> Path:
+    path = tmp_path / "x.yaml"
+    path.write_text(SPEC)
+    return path
+
+
+def test_shows_environment_with_the_origin_of_each_value(spec):
+    shown = sturdis("spec", "show", "--spec", str(spec), "--env", "prod").stdout
+    assert '  limit: "256Mi"  # from environments.prod, line 6\n' in shown
+    again = spec.with_name("again.yaml")
+    again.write_text(shown)
+    as_json = sturdis("spec", "show", "--spec", str(spec), "--env", "prod", "--json").stdout
+    assert sturdis("spec", "show", "--spec", str(again), "--json").stdout == as_json
+    assert json.loads(as_json)["memory"]["limit"] == "256Mi"
+
+
+def test_json_is_itself_a_spec(spec):
+    as_json = sturdis("spec", "show", "--spec", str(spec), "--json").stdout
+    again = spec.with_name("again.yaml")
+    again.write_text(as_json)
+    assert sturdis("spec", "show", "--spec", str(again), "--json").stdout == as_json
+    schema = json.loads(sturdis("spec", "schema").stdout)
+    assert jsonschema_rs.validator_for(schema).is_valid(json.loads(as_json))
+    assert json.loads(sturdis("spec", "schema", "--json").stdout) == schema
+
+
+@pytest.mark.parametrize("verb", [("spec", "show"), ("up", "--ephemeral"), ("verify",)])
+def test_rejects_unknown_environment_before_running(verb, spec):
+    answer = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
+    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    assert "did you mean --env prod?" in answer.stderr
+    of_the_defaults = sturdis(*verb, "--env", "pord", cwd=spec.parent)
+    assert "did you mean --env prod?" in of_the_defaults.stderr
+
+
+@pytest.mark.tier("embedded")
+def test_up_runs_an_environment(spec):
+    chosen = ("--spec", str(spec), "--env", "prod", "--server", "embedded")
+    run = (sys.executable, "-m", "sturdis", "cli", "config", "get", "maxmemory")
+    answer = sturdis("up", "--ephemeral", *chosen, "--", *run)
+    assert answer.returncode == 0, answer.stderr
+    assert answer.stdout.split() == ["maxmemory", str((256 << 20) * 60 // 100)]
+
+
+@pytest.mark.parametrize(
+    ("content", "told"),
+    [
+        (b"name: a\nmemory: \xff\n", "line 2: not UTF-8: invalid start byte at byte 16"),
+        ("name: a".encode("utf-16")[:-1], "line 1: not UTF-16: truncated data at byte 14"),
+        (b"# x\n" * (10 << 18), "it is longer than 64 KiB"),
+    ],
+)
+def test_reports_unreadable_file(content, told, tmp_path):
+    path = tmp_path / "x.yaml"
+    path.write_bytes(content)
+    answer = sturdis("spec", "show", "--spec", str(path))
+    assert (answer.returncode, error_code(answer)) == (2, "spec.unreadable")
+    assert f"why: {told}\n" in answer.stderr
+
+
+def test_ignores_byte_order_mark(tmp_path):
+    path = tmp_path / "x.yaml"
+    path.write_bytes(b"\xef\xbb\xbfname: mine\r\nmemory: {limit: 256Mi}\r\n")
+    shown = json.loads(sturdis("spec", "show", "--spec", str(path), "--json").stdout)
+    assert (shown["name"], shown["memory"]["limit"]) == ("mine", "256Mi")
+
+
+def shown(**environ: str):
+    return sturdis("spec", "show", "--json", env={**os.environ, **environ})
+
+
+def test_variable_selects_the_spec(tmp_path):
+    (tmp_path / "named.yaml").write_text("name: named\n")
+    Path("sturdis.yaml").write_text("name: here\n")
+    named = str(tmp_path / "named.yaml")
+    assert json.loads(shown(STURDIS_SPEC=named).stdout)["name"] == "named"
+    assert json.loads(shown(STURDIS_SPEC="").stdout)["name"] == "here"
+    both = sturdis("spec", "show", "--json", "--spec", "sturdis.yaml",
+                   env={**os.environ, "STURDIS_SPEC": named})  # fmt: skip
+    assert json.loads(both.stdout)["name"] == "here"
+
+
+def test_reports_missing_spec_named_by_the_variable():
+    refused = shown(STURDIS_SPEC="/missing/sturdis.yaml")
+    assert json.loads(refused.stdout)["error"]["code"] == "spec.unreadable"
+
+
+def test_the_default_spec_may_end_in_yml():
+    Path("sturdis.yml").write_text("storage: {class: fast}\n")
+    assert json.loads(shown().stdout)["storage"]["class"] == "fast"
+    assert load.load_spec().storage.storage_class == "fast"
+    assert "sturdis.yml has no environment" in sturdis("spec", "show", "--env", "x").stderr
+
+
+def test_conflicting_default_specs_require_a_choice():
+    Path("sturdis.yaml").write_text("name: long\n")
+    Path("sturdis.yml").write_text("name: short\n")
+    refused = sturdis("spec", "show")
+    assert (refused.returncode, error_code(refused)) == (2, "spec.invalid")
+    assert "both sturdis.yaml and sturdis.yml" in refused.stderr
+    assert json.loads(shown(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
+
+
+def test_equal_default_specs_warn_unless_linked():
+    for name in ("sturdis.yaml", "sturdis.yml"):
+        Path(name).write_text("name: same\n")
+    assert load.load_spec().name == "same"
+    assert "are both here" in sturdis("spec", "show").stderr
+    Path("sturdis.yaml").unlink()
+    Path("sturdis.yaml").symlink_to("sturdis.yml")
+    assert (load.load_spec().name, load.duplicate_warning()) == ("same", "")

@@ -1,0 +1,214 @@
+"""What no spec may mean, whatever its form: alone, and together."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.model import spec as specs
+from sturdis.model.spec import Memory, Spec, Storage, file, rules
+from sturdis.text import units
+from tests.support.spec_problems import problems
+
+pytestmark = pytest.mark.pure
+
+NO_ENVIRONMENTS = "environments: {}\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        (
+            "memory:\n  maxmemoryPolicy: allkeys-lru\n",
+            (
+                'line 2: memory.maxmemoryPolicy: "allkeys-lru" is not one of "noeviction": with '
+                "any other policy the server may delete BullMQ's jobs and locks"
+            ),
+        ),
+        (
+            "memory:\n  limit: 1Gi\n  maxmemory: 2Gi\n",
+            "line 3: memory.maxmemory: 2147483648 bytes are above the limit of 1073741824",
+        ),
+        (
+            "memory:\n  limit: 1Gi\n  maxmemory: 1000Mi\n",
+            (
+                "line 3: memory.maxmemory: 1000Mi is 97.7 % of the limit: a rewrite would run out "
+                "of memory, and the kernel would kill the server; use 60 %, and at most 90 %"
+            ),
+        ),
+        (
+            "memory:\n  limit: 16Mi\n",
+            (
+                "line 2: memory.limit: 16Mi is too little: an empty server needs up to 15Mi for a "
+                "rewrite, without any data; use at least 32Mi"
+            ),
+        ),
+        (
+            "memory:\n  maxmemory: 1Mi\n",
+            (
+                "line 2: memory.maxmemory: 1Mi is too little: an empty server uses up to 2.2Mi; "
+                "use at least 4Mi"
+            ),
+        ),
+        (
+            "memory:\n  limit: 0\n",
+            "line 2: memory.limit: maxmemory would be 0, which means no limit",
+        ),
+        (
+            "memory:\n  limit: 9999Ei\n",
+            "line 2: memory.limit: '9999Ei' is more than 2^63 - 1 bytes",
+        ),
+        (
+            "memory:\n  limit: 100m\n",
+            (
+                "line 2: memory.limit: '100m' is not a quantity of bytes: m stands for thousandths "
+                "of a byte"
+            ),
+        ),
+        (
+            NO_ENVIRONMENTS + "storage:\n  size: 1Gi\n",
+            (
+                "line 3: storage.size: 1Gi is too small for a maxmemory of 614.4Mi: the base, an "
+                "increment and the next base must fit on it together; use at least 2Gi"
+            ),
+        ),
+        (
+            NO_ENVIRONMENTS + "memory:\n  limit: 8Gi\n",
+            (
+                "line 3: storage.size: 10Gi is too small for a maxmemory of 4.8Gi: the base, an "
+                "increment and the next base must fit on it together; use at least 15Gi"
+            ),
+        ),
+        (
+            "engine:\n  image: example.org:5000/team/redis\n",
+            (
+                "line 2: engine.image: example.org:5000/team/redis has no tag, which means latest: "
+                "any start may bring another release; add a tag or a digest"
+            ),
+        ),
+        (
+            "monitoring:\n  exporter:\n    image: oliver006/redis_exporter:latest\n",
+            (
+                "line 3: monitoring.exporter.image: oliver006/redis_exporter:latest changes with "
+                "every new release; use the tag of a release, or a digest"
+            ),
+        ),
+        (
+            "monitoring:\n  exporter: {port: 6379}\n",
+            "line 2: monitoring.exporter.port: 6379 is the server's port, in the same pod",
+        ),
+        (
+            "monitoring:\n  queues:\n  - mail\n  - pay\n  - mail\n",
+            'line 5: monitoring.queues.2: "mail" is repeated',
+        ),
+        (
+            "gitops:\n  environment: stga\n",
+            (
+                'line 2: gitops.environment: "stga" is not one of the environments; did you mean '
+                '"stage"?'
+            ),
+        ),
+        (
+            "environments:\n  dev: {}\n",
+            'line 2: gitops.environment: "prod" is not one of the environments; possible are dev',
+        ),
+        (
+            "pod:\n  cpu: 2\n  cpuLimit: 500m\n",
+            "line 3: pod.cpuLimit: 500m is below the 2.0 cores that are guaranteed",
+        ),
+        (
+            "archive:\n  store: s3://jobs/redis\n",
+            (
+                "line 2: archive.store: it needs tools.image: the image of Sturdis that archives "
+                "(docs/install.md)"
+            ),
+        ),
+        ("pod:\n  cpu: '0.0'\n", "line 2: pod.cpu: it is 0; use at least 1m"),
+        (
+            "pod:\n  affinity: {podAfinity: {}}\n",
+            'line 2: pod.affinity: unknown key "podAfinity"; did you mean "podAffinity"?',
+        ),
+        (
+            "pod:\n  tolerations: [{key: a, operator: Exists, value: b}]\n",
+            "line 2: pod.tolerations.0: with operator Exists there is no value",
+        ),
+        (
+            "pod:\n  tolerations: [{value: b}]\n",
+            (
+                "line 2: pod.tolerations.0: without a key, operator must be Exists, which "
+                "tolerates every taint"
+            ),
+        ),
+        (
+            "pod:\n  tolerations: [{key: a, tolerationSeconds: 9}]\n",
+            "line 2: pod.tolerations.0: tolerationSeconds is for effect NoExecute",
+        ),
+        (
+            "labels:\n  app.kubernetes.io/name: a\n",
+            "line 2: labels.app.kubernetes.io/name: Sturdis sets it; use another key",
+        ),
+        ("labels:\n  team: 1\n", 'line 2: labels.team: 1 is not of type "string"'),
+    ],
+)
+def test_reports_broken_rule_with_line_and_reason(text, told):
+    assert problems(text) == told
+
+
+def test_rejects_password_in_an_address_without_printing_it():
+    told = problems("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
+    assert "would be readable in Git" in told
+    assert "hunter2" not in told
+    assert "hunter2" not in problems("gitops: {repoURL: 'https://me:hunter2 @example.org/x.git'}")
+    assert file.parse("gitops: {repoURL: 'git@example.org:x.git'}", source="x.yaml")
+    assert file.parse("gitops: {repoURL: 'ssh://git@example.org:22/x'}", source="x.yaml")
+
+
+@pytest.mark.parametrize("written", ["Hunter2!", "[Hunter2!]", "12341234"])
+def test_rejects_password_as_secret_name_without_printing_it(written):
+    told = problems(f"access: {{passwordSecret: {written}}}")
+    assert told == (
+        "line 1: access.passwordSecret: it is not the name of a Secret: lower-case letters, "
+        "digits, hyphens and dots, as in Kubernetes' names"
+    )
+
+
+@pytest.mark.parametrize(
+    "image",
+    [
+        "redis:8.2.10",
+        "valkey/valkey:9.1.2-alpine",
+        "example.org:5000/team/redis:7.0.15",
+        f"redis@sha256:{'0' * 64}",
+        f"redis:latest@sha256:{'a' * 64}",
+    ],
+)
+def test_accepts_pinned_image(image):
+    spec = file.parse(f"engine: {{image: '{image}'}}", source="x.yaml")
+    assert specs.engine_image(spec) == image
+
+
+def test_the_image_follows_the_kind_of_engine():
+    assert specs.engine_image(Spec()) == "redis:8.2.10"
+    valkey = file.parse("engine: {kind: valkey}", source="x.yaml")
+    assert specs.engine_image(valkey) == "valkey/valkey:9.1.2"
+
+
+@given(st.integers(1 << 20, 1 << 45), st.integers(0, 1 << 45), st.integers(0, 1 << 46))
+def test_valid_spec_has_enough_resources(limit, maxmemory, size):
+    spec = Spec(memory=Memory(limit=limit, maxmemory=maxmemory or None), storage=Storage(size=size))
+    fits = (
+        limit >= 32 << 20
+        and specs.maxmemory(spec) >= 4 << 20
+        and specs.maxmemory(spec) * 10 <= limit * 9
+        and size >= 3 * specs.maxmemory(spec)
+    )
+    assert fits == (not list(rules.broken(spec)))
+
+
+@given(st.integers(1 << 24, 1 << 45))
+def test_suggested_size_is_sufficient(maxmemory):
+    small = Spec(memory=Memory(limit=maxmemory * 2, maxmemory=maxmemory), storage=Storage(size=1))
+    (told,) = rules.broken(small)
+    named = units.parse_bytes(told.what.rsplit(maxsplit=1)[1])
+    mended = Spec(memory=small.memory, storage=Storage(size=named))
+    assert not list(rules.broken(mended))
+    assert named < maxmemory * 3 + (1 << 30)

@@ -1,0 +1,130 @@
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis.errors import SpecError
+from sturdis.model import spec as specs
+from sturdis.model.spec import Spec, file
+from tests.support.spec_problems import problems
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "memory: {}\n"])
+def test_empty_spec_gives_the_defaults(text):
+    assert file.parse(text, source="x.yaml") == Spec()
+
+
+def test_defaults_match_the_reference_deployment():
+    spec = Spec()
+    assert spec.name == "redis"
+    assert spec.persistence.fsync == "everysec"
+    assert spec.monitoring.exporter.port == 9121
+    assert specs.memory_limit(spec) == 1 << 30
+    assert specs.maxmemory(spec) == (1 << 30) * 60 // 100
+
+
+def test_every_key_can_be_set():
+    text = """
+name: queues
+memory: {limit: 2Gi, maxmemory: 1Gi}
+persistence: {fsync: always}
+monitoring: {exporter: {port: 9122}}
+"""
+    spec = file.parse(text, source="x.yaml")
+    assert (spec.name, spec.persistence.fsync) == ("queues", "always")
+    assert (specs.memory_limit(spec), specs.maxmemory(spec)) == (2 << 30, 1 << 30)
+    assert spec.monitoring.exporter.port == 9122
+
+
+def test_misspelled_key_gets_line_and_suggestion():
+    assert problems("persistance: {}\n") == (
+        'line 1: unknown key "persistance"; did you mean "persistence"?'
+    )
+
+
+def test_reports_all_errors_in_line_order():
+    text = "nmae: redis\nmemory:\n  limit: 5Gx\n  max: 1\npersistence:\n  fsync: sometimes\n"
+    lines = problems(text).splitlines()
+    assert [line.split(":")[0] for line in lines] == ["line 1", "line 3", "line 4", "line 6"]
+    assert 'did you mean "name"?' in lines[0]
+    assert "5Gx" in lines[1]
+    assert '"max"' in lines[2]
+    assert '"always" or "everysec"' in lines[3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("persistence: {fsync: no}", "quote the word"),
+        ("name: Redis_1", "is not valid; expected lower-case letters"),
+        ("name: 7", 'not of type "string"'),
+        ("memory: 7", 'not of type "object"'),
+        ("memory:\n", "memory: it is empty: add keys, or {}, or remove it"),
+        ("- name: redis", 'not of type "object"'),
+        ("redis", 'not of type "object"'),
+        ("memory: {limit: 1.5}", "not a quantity"),
+        ("memory: {limit: true}", "true"),
+        ("memory: {limit: 0}", "means no limit"),
+        ("memory: {maxmemory: 0}", "means no limit"),
+        ("memory: {limit: 1Gi, maxmemory: 2Gi}", "above the limit"),
+        ("memory: {limit: 9999Ei}", "2^63"),
+        ("monitoring: {exporter: {port: 65536}}", "65535"),
+        ("monitoring: {exporter: {port: -1}}", "minimum of 0"),
+        ("name: a\nname: b", '"name" is repeated; it is already in line 1'),
+        ("1: 2", "plain word"),
+        ("? [a]\n: b", "plain word"),
+        ("a: &x 1\nb: *x", "aliases"),
+        ("name: [", "not a spec in YAML"),
+        ("name: a\n---\nname: b", "a second document"),
+        ("name: 2026-11-23", "reads '2026-11-23' as a timestamp"),
+        ("name: 2026-99-99", "timestamp"),
+        ("name: !!binary aGk=", "binary"),
+        ("memory: {limit: 010}", "decimal number"),
+        ("memory: {limit: 1_000}", "decimal number"),
+        ("monitoring: {exporter: {port: 0x2391}}", "decimal number"),
+        (
+            "monitoring: {exporter: {port: 9121.0}}",
+            "monitoring.exporter.port: 9121.0 is not written as a whole number",
+        ),
+        ('name: "redis\\n"', "line break"),
+        ('memory: {limit: "1Gi\\n"}', "line break"),
+        ("name: \x00", "unacceptable character"),
+        ("name: !!python/object:os.system x", "not allowed here"),
+        ("[" * 5000, "not a spec in YAML"),
+        ("memory: !!set {limit}", "a set is not allowed here"),
+        ('name: "\\ud800"', "half of a character"),
+        (
+            "zzz: 1",
+            "possible are access, annotations, archive, engine, environments, expect, failover",
+        ),
+    ],
+)
+def test_rejects_invalid_values_with_an_explanation(text, told):
+    assert told in problems(text)
+
+
+@pytest.mark.slow
+@given(st.text(alphabet=st.sampled_from("abnmeory:{}[]&*!|>-?,#'\"% \n\t019.~<=é"), max_size=60))
+def test_any_text_gives_a_spec_or_problems_with_lines(text):
+    try:
+        spec = file.parse(text, source="x.yaml")
+    except SpecError as refusal:
+        assert all(line.startswith("line ") for line in refusal.why.splitlines())  # noqa: PT017
+    else:
+        assert specs.maxmemory(spec) > 0
+
+
+def test_every_key_is_described():
+    def described(kind: msgspec.inspect.StructType) -> None:
+        for field in kind.fields:
+            assert isinstance(field.type, msgspec.inspect.Metadata), field.encode_name
+            assert (field.type.extra_json_schema or {}).get("description"), field.encode_name
+            if isinstance(field.type.type, msgspec.inspect.StructType):
+                described(field.type.type)
+
+    kind = msgspec.inspect.type_info(Spec)
+    assert isinstance(kind, msgspec.inspect.StructType)
+    described(kind)

@@ -1,0 +1,156 @@
+import pytest
+
+from sturdis.errors import DataError, ServerError
+from sturdis.model import servers
+from sturdis.model.servers import Format, Offer, OfferOrigin, Release, Server, ServerRecord, Version
+
+pytestmark = pytest.mark.pure
+
+
+def redis(*version: int) -> Server:
+    return Server("redis", as_version(version), "/usr/bin/redis-server")
+
+
+def valkey(*version: int) -> Server:
+    return Server("valkey", as_version(version), "/usr/bin/valkey-server")
+
+
+def as_version(parts: tuple[int, ...]) -> Version:
+    major, minor, patch = (*parts, 0)[:3]
+    return major, minor, patch
+
+
+@pytest.mark.parametrize(
+    ("line", "server"),
+    [
+        ("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64", redis(7, 0, 15)),
+        ("Valkey server v=9.1.2 sha=00000000:1 malloc=libc", valkey(9, 1, 2)),
+        ("mysqld  Ver 8.0.36 for Linux", None),
+        ("", None),
+    ],
+)
+def test_parses_product_and_version(line, server):
+    found = servers.parse_version_line(line, server.path if server else "/bin/x")
+    assert found == server
+
+
+def test_requested_server_runs_even_if_untested():
+    offer = Offer(OfferOrigin.ASKED, redis(8, 4, 4))
+    assert servers.choose([offer]) is offer
+    assert not offer.server.tested
+
+
+@pytest.mark.parametrize("on_path", [redis(8, 4, 4), redis(6, 2, 6)])
+def test_untested_or_old_server_on_path_falls_back_to_embedded(on_path):
+    embedded = Offer(OfferOrigin.EMBEDDED, valkey(9, 1, 2))
+    assert servers.choose([Offer(OfferOrigin.ON_PATH, on_path), embedded]) is embedded
+
+
+def test_first_tested_server_on_path_wins():
+    def offers():
+        yield Offer(OfferOrigin.ON_PATH, redis(7, 0, 15))
+        raise AssertionError("looked further than needed")
+
+    assert servers.choose(offers()).server == redis(7, 0, 15)
+
+
+@pytest.mark.parametrize("origin", [OfferOrigin.ASKED, OfferOrigin.RECORDED])
+def test_a_server_before_seven_is_refused(origin):
+    with pytest.raises(ServerError) as refusal:
+        servers.choose([Offer(origin, redis(6, 2, 14))])
+    assert refusal.value.code == "server.too_old"
+
+
+def test_lists_skipped_servers_when_none_is_usable():
+    with pytest.raises(ServerError) as refusal:
+        servers.choose(
+            [Offer(OfferOrigin.ON_PATH, redis(6, 0)), Offer(OfferOrigin.ON_PATH, valkey(8, 0))]
+        )
+    assert refusal.value.code == "server.missing"
+    assert "redis 6.0.0 at /usr/bin/redis-server is too old" in refusal.value.why
+    assert "valkey 8.0.0 at /usr/bin/valkey-server is untested" in refusal.value.why
+
+
+@pytest.mark.parametrize(
+    ("reader", "writer", "readable"),
+    [
+        (redis(7, 0), redis(7, 0), True),
+        (redis(7, 0, 1), redis(7, 0, 15), True),
+        (redis(8, 0), redis(7, 0), True),
+        (redis(7, 0), redis(8, 0), False),
+        (valkey(9, 1), redis(7, 0), True),
+        (valkey(8, 1), redis(7, 2), True),
+        (valkey(9, 1), redis(8, 0), False),
+        (redis(7, 0), valkey(9, 1), False),
+        (redis(8, 0), valkey(8, 1), False),
+        (valkey(8, 1), valkey(9, 1), False),
+        (valkey(9, 1), valkey(8, 1), True),
+    ],
+)
+def test_data_goes_to_the_same_or_a_newer_server_of_its_format(reader, writer, readable):
+    assert servers.can_read(reader, writer) is readable
+
+
+def test_unreadable_data_is_refused_with_a_remedy():
+    record = ServerRecord(valkey(9, 1), embedded=True)
+    with pytest.raises(DataError) as refusal:
+        servers.refuse_unreadable(redis(7, 0), record)
+    assert refusal.value.code == "data.newer_server"
+    assert "valkey 9.1.0 or a newer valkey" in refusal.value.do
+    servers.refuse_unreadable(valkey(9, 1), record)
+    servers.refuse_unreadable(redis(7, 0), None)
+
+
+@pytest.mark.parametrize(
+    ("product", "version", "magic", "newest"),
+    [
+        ("redis", (7, 0, 15), "REDIS", 10),
+        ("redis", (7, 2, 5), "REDIS", 11),
+        ("redis", (8, 0, 2), "REDIS", 12),
+        ("redis", (8, 2, 10), "REDIS", 12),
+        ("redis", (8, 8, 0), "REDIS", 14),
+        ("valkey", (7, 2, 8), "REDIS", 11),
+        ("valkey", (8, 1, 8), "REDIS", 11),
+        ("valkey", (9, 1, 2), "REDIS", 11),
+        ("valkey", (9, 1, 2), "VALKEY", 80),
+        ("valkey", (9, 9, 0), "REDIS", 11),
+    ],
+)
+def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newest):
+    server = Server(product, version, "/server")
+    assert servers.reads(server, Format(magic, newest))
+    assert not servers.reads(server, Format(magic, newest + 1))
+
+
+def test_unknown_release_is_allowed_to_load():
+    assert servers.reads(Server("redis", (9, 0, 0), "/server"), Format("REDIS", 16))
+    assert servers.reads(Server("valkey", (10, 0, 0), "/server"), Format("VALKEY", 81))
+
+
+@pytest.mark.parametrize(("product", "version"), [("redis", (9, 0, 0)), ("valkey", (8, 1, 8))])
+def test_valkey_9_base_requires_valkey_9(product, version):
+    assert not servers.reads(Server(product, version, "/server"), Format("VALKEY", 80))
+
+
+RELEASES = (
+    Release("redis", (7, 0, 15)),
+    Release("redis", (8, 0, 2)),
+    Release("valkey", (8, 1, 8)),
+    Release("valkey", (9, 1, 2)),
+)
+
+
+@pytest.mark.parametrize(
+    ("leader", "followers"),
+    [
+        (RELEASES[0], RELEASES),
+        (RELEASES[1], (RELEASES[1],)),
+        (RELEASES[2], RELEASES[1:]),
+        (RELEASES[3], RELEASES[1:]),
+    ],
+)
+def test_replication_compatibility_matches_measurements(leader, followers):
+    found = tuple(one for one in RELEASES if servers.can_follow(one, leader))
+    assert found == followers
+    relaxed = {one for one in RELEASES if servers.can_follow(one, leader, relaxed=True)}
+    assert relaxed == {*followers, RELEASES[3]}

@@ -1,0 +1,48 @@
+"""Hash slots as a cluster counts them, and what its nodes say of each other."""
+
+import pytest
+
+from sturdis.health.verify import own_keys
+from sturdis.model.slots import parse, slot_of, tag_of
+
+pytestmark = pytest.mark.pure
+
+NODES = """\
+07c3 127.0.0.1:30004@31004,host4 slave e7d1 0 1426238317239 4 connected
+67ed 127.0.0.1:30002@31002 master - 0 1426238316232 2 connected 5461-10922
+292f 127.0.0.1:30003@31003 master,fail - 0 1426238318243 3 connected 10923-16382 16383
+e7d1 127.0.0.1:30001@31001 myself,master - 0 0 1 connected 0-5460 [93-<-292f]
+"""
+
+
+@pytest.mark.parametrize(
+    ("key", "slot"),
+    [("123456789", 12739), ("foo", 12182), ("{user1000}.following", 3443), ("bar{foo}{x}", 12182)],
+)
+def test_slots_match_the_specification(key, slot):
+    assert slot_of(key) == slot
+
+
+@pytest.mark.parametrize(
+    ("key", "tag"),
+    [("bull:{mails}:wait", "mails"), ("{b}:mails:1", "b"), ("a{}{b}", ""), ("a{b", ""), ("a", "")],
+)
+def test_the_first_braces_make_the_tag(key, tag):
+    assert tag_of(key) == tag
+
+
+def test_parses_cluster_nodes():
+    found = parse(NODES)
+    assert found.served == 10923
+    assert [node.id for node in found.alone] == ["67ed", "292f"]
+    assert found.own == [range(5461)]
+
+
+def test_run_writes_only_to_the_nodes_slots():
+    found = parse(NODES)
+    for _ in range(10):
+        assert found.is_here(own_keys.mark(own_keys.new_uuid(found)))
+    assert found.is_here(own_keys.register(found))
+    replica = parse(NODES.replace("myself,", "").replace("slave", "myself,slave"))
+    assert own_keys.register(replica) == own_keys.REGISTER
+    assert own_keys.new_uuid(replica)

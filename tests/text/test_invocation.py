@@ -1,0 +1,174 @@
+"""Advice begins as the user started Sturdis, and nothing else changes with that.
+
+These are processes of their own: a preloaded one has made its constants already.
+"""
+
+import html
+import json
+import os
+import re
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+
+import pytest
+
+from sturdis.text.invocation import COMMAND
+from tests import tiers
+from tests.support import SUPPORT
+from tests.support.running import STURDIS
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import hook
+
+IN_PROJECT = "./node_modules/.bin/sturdis"
+OTHER = "node '/a {b}/sturdis.js'"
+TEXT = "run sturdis doctor now"
+"""The name of the queue, and the name, id, data, log and error of its jobs."""
+
+
+def run(*words: str, typed: str = IN_PROJECT, cwd=None, **variables: str) -> str:
+    environ = os.environ | {COMMAND: typed} | variables
+    done = subprocess.run(
+        [*STURDIS, *words], env=environ, cwd=cwd, capture_output=True, text=True, check=False
+    )
+    return done.stdout + done.stderr
+
+
+def assert_only_advice_is_typed(printed: str, typed: str = IN_PROJECT) -> None:
+    words = " ".join(printed.split())
+    assert TEXT in words
+    assert f"run {typed} doctor now" not in words
+    assert not re.findall(r"\bsturdis [a-z]+", words.replace(TEXT, "").replace(typed, ""))
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory) -> Iterator[str]:
+    with start_server(tmp_path_factory.mktemp("data")) as server:
+        script = str(SUPPORT / "lookalikes.mjs")
+        subprocess.run([tiers.program("node"), script, str(server.port), TEXT], check=True)
+        yield f"redis://{LOOPBACK}:{server.port}"
+
+
+@pytest.mark.tier("node")
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("form", [(), ("--json",)], ids=["text", "json"])
+@pytest.mark.slow
+class TestJobsThatSaySturdisDoctor:
+    def test_queues(self, url, form):
+        assert_only_advice_is_typed(run("queues", url, *form))
+        assert_only_advice_is_typed(run("queues", "find", url, TEXT, *form))
+        job = run("queues", "show", url, TEXT, TEXT, *form)
+        assert_only_advice_is_typed(job)
+        assert job.count(TEXT) >= 6
+
+    def test_doctor(self, url, form):
+        printed = run("doctor", url, "-v", *form)
+        assert_only_advice_is_typed(printed)
+        assert re.search(rf"{IN_PROJECT} queues [^\n]*'bull:{TEXT}'", printed)
+
+    def test_doctor_of_a_log(self, form, tmp_path):
+        # A line of a log is never quoted, but the name of its file is.
+        (tmp_path / TEXT).write_text(f"{TEXT}: Error: connect ETIMEDOUT\n")
+        printed = run("doctor", "-v", "--logs", TEXT, *form, cwd=tmp_path)
+        assert_only_advice_is_typed(printed)
+        assert f"{IN_PROJECT} verify ADDRESS" in printed
+
+    def test_watch_and_its_page(self, url, form, tmp_path):
+        words = ("watch", url, "--every", "1s", "--error-texts", "--state", str(tmp_path), *form)
+        with hook() as team:
+            printed, page = watched([*words, "--notify", team.url], IN_PROJECT)
+        for text in (printed, page, *team.bodies):
+            assert_only_advice_is_typed(text)
+        assert f"{IN_PROJECT} queues" in printed
+        assert f"{IN_PROJECT} queues" in "".join(team.bodies)
+        assert f"<code>{IN_PROJECT} queues" in page
+
+
+def watched(words: list[str], typed: str) -> tuple[str, str]:
+    """Return what `watch` prints until it advises about the queue, and its page then."""
+    with subprocess.Popen(
+        [*STURDIS, *words, "--listen", f"{LOOPBACK}:0"],
+        env=os.environ | {COMMAND: typed},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as watcher:
+        try:
+            printed = ""
+            for line in watcher.stdout:
+                printed += line
+                if re.search(rf"queues retry [^\n]*'bull:{TEXT}'", line):
+                    break
+            address = re.search(r"the page is at (\S+),", printed)[1]
+            with urllib.request.urlopen(address) as answer:
+                return printed, html.unescape(answer.read().decode())
+        finally:
+            watcher.terminate()
+
+
+@pytest.mark.slow
+@pytest.mark.pure
+def test_help_and_usage_errors_show_the_command_as_typed():
+    assert run("--help").startswith(f"Usage: {IN_PROJECT} COMMAND")
+    assert run("help", "queues", "show").startswith(f"Usage: {IN_PROJECT} queues show [OPTIONS]")
+    assert f"`{IN_PROJECT} help targets`" in run("verify", "--help")
+    assert f"do:  {OTHER} down\n       stops" in run("stop", typed=OTHER)
+    assert f"do:  {IN_PROJECT} verify --help" in run("verify", "--nonsense")
+    assert json.loads(run("verify", "--nonsense", "--json"))["error"]["do"].startswith(IN_PROJECT)
+
+
+@pytest.mark.slow
+@pytest.mark.pure
+def test_completion_is_for_the_plain_name():
+    assert run(_STURDIS_COMPLETE="zsh_source").startswith("#compdef sturdis\n")
+    typing = {"COMP_WORDS": "sturdis ver", "COMP_CWORD": "1"}
+    assert run(_STURDIS_COMPLETE="bash_complete", **typing) == "plain,verify\n"
+
+
+@pytest.mark.pure
+def test_a_command_is_not_wrapped_after_its_first_word():
+    script = (
+        f"from sturdis.text import invocation; invocation.started_as({OTHER!r});"
+        "from sturdis.cli.shared.findings import wrapped;"
+        "print(wrapped(f'first do that, then {invocation.sturdis()} up -d', 26)[1])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == f"{OTHER} up -d\n"
+
+
+@pytest.mark.pure
+def test_a_program_that_imports_sturdis_gets_the_plain_name():
+    script = "from sturdis.model.commands import PLAIN; print(PLAIN.sturdis('doctor'))"
+    environ = os.environ | {COMMAND: IN_PROJECT}
+    said = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
+    assert said == "sturdis doctor\n"
+
+
+SPEC = """
+access: {passwordSecret: redis}
+archive: {store: "s3://bucket/redis", secret: bucket}
+monitoring: {watch: {secret: urls}}
+tools: {image: "example.com/sturdis:1"}
+gitops: {repoURL: "https://example.com/a.git"}
+environments:
+  old: {storage: {existingClaim: old}}
+  prod: {}
+  several: {topology: sentinel}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.pure
+@pytest.mark.parametrize("form", [(), ("--helm",), ("--as", "compose")], ids=" ".join)
+def test_rendered_files_do_not_depend_on_how_sturdis_was_started(form, tmp_path):
+    def rendered(folder, typed):
+        folder.mkdir()
+        (folder / "sturdis.yaml").write_text(SPEC)
+        printed = run(
+            "render", *form, *(() if "compose" in form else ("-o", "out")), typed=typed, cwd=folder
+        )
+        assert "error[" not in printed.partition("\n")[0]
+        files = (path for path in folder.glob("out/**/*") if path.is_file())
+        return {path.relative_to(folder): path.read_bytes() for path in files} or printed
+
+    assert rendered(tmp_path / "plain", "sturdis") == rendered(tmp_path / "project", IN_PROJECT)

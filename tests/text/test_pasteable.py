@@ -1,0 +1,96 @@
+"""A command in advice ends its line."""
+
+import shlex
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from sturdis.cli.shared.findings import wrapped
+from sturdis.model.commands import PLAIN
+from sturdis.text.pasteable import as_text, commands_last, split_commands
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize(
+    ("advice", "lines"),
+    [
+        ("sturdis verify    shows it", ["sturdis verify", "  shows it"]),
+        (
+            "fix the server's disk, then sturdis doctor",
+            ["fix the server's disk, then sturdis doctor"],
+        ),
+        ("sturdis up; or wait", ["sturdis up", "  or wait"]),
+        (
+            "kubectl get pods    lists them; then sturdis apply. It asks",
+            ["kubectl get pods", "  lists them; then sturdis apply", "  It asks"],
+        ),
+        ("wait: `sturdis up` starts it, too", ["wait: `sturdis up` starts it, too"]),
+        ("no command\n\n  here", ["no command", "", "  here"]),
+    ],
+)
+def test_prose_and_commands_get_separate_lines(advice, lines):
+    assert commands_last(advice).split("\n") == lines
+
+
+@given(
+    st.lists(
+        st.sampled_from(
+            [
+                "a",
+                ".",
+                ",",
+                "/",
+                "    ",
+                "; ",
+                ", ",
+                "'",
+                '"',
+                "`",
+                "\n",
+                " again",
+                "\\",
+                " then sturdis up",
+            ]
+        ),
+        min_size=1,
+    )
+)
+def test_no_name_splits_a_command(pieces):
+    command = PLAIN.sturdis("queues retry", "".join(pieces), "7")
+    assert commands_last(f"{command}    retries them") == f"{command}\n  retries them"
+
+
+PIECES = (
+    "npm ",
+    "docker",
+    "sturdis doctor",
+    "touch x",
+    "; ",
+    ": ",
+    ", ",
+    "then ",
+    "    ",
+    *"'\"`\\$(a ",
+)
+USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
+
+
+@pytest.mark.slow
+@settings(max_examples=1000)
+@given(USERS_TEXT, USERS_TEXT)
+def test_marked_text_neither_adds_nor_hides_a_command(name, error):
+    advice = f"jobs of {as_text(name)} failed: {as_text(error)} today; sturdis doctor    shows it"
+    assert [command for _prose, command in split_commands(advice)] == ["sturdis doctor", ""]
+
+
+@given(USERS_TEXT)
+def test_marked_text_with_a_second_command_is_one_word_of_a_shell(error):
+    assert len(shlex.split(as_text(f"{error}; touch x"))) == 1
+
+
+@given(USERS_TEXT, st.integers(10, 80))
+def test_marked_text_is_not_wrapped(error, width):
+    marked = as_text(f"{error} rm -r x")
+    assert any(marked in line for line in wrapped(f"3 jobs failed: {marked}", width))
