@@ -102,9 +102,11 @@ FORMATS = {
     "queues.log": Format("queues.log", written=written_shapes.queue_log),
     "new-ids": Format("queues.restore", written=written_shapes.new_ids),
     # watch
-    "activity.json": Format("health.watch.observer", "health.watch.observer:Stored"),
+    "activity.json": Format(
+        "health.watch.observe.observer", "health.watch.observe.observer:Stored"
+    ),
     "state.json": Format("health.watch.state", "health.watch.state:State"),
-    "silence.json": Format("health.watch.silence", "health.watch.silence:_Silence"),
+    "silence.json": Format("health.watch.notify.silence", "health.watch.notify.silence:_Silence"),
     "history.db": Format(
         "health.watch.history",
         {"notice": "health.watch.notices:Notice"},
@@ -143,8 +145,8 @@ FORMATS = {
 NOT_STORED = {
     "output for people or other programs": """
         cli.queues.job cli.shared.output cli.spec health.verify.checks.lost_node
-        health.watch.delivery health.watch.message model.bullmq.connection model.render.board
-        model.render.dashboard model.spec.schema model.spec.show""",
+        health.watch.notify.delivery health.watch.notify.message model.bullmq.connection
+        model.render.board model.render.dashboard model.spec.schema model.spec.show""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",

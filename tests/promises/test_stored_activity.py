@@ -12,7 +12,7 @@ from sturdis.data.archive.exports.records import Record
 from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.health.watch.history import History
-from sturdis.health.watch.observer import Stored
+from sturdis.health.watch.observe.observer import Stored
 from sturdis.health.watch.state import State
 from sturdis.model import formats
 from sturdis.model.target import RunningUp

@@ -5,10 +5,10 @@ import json
 import msgspec
 import redis
 
-from sturdis.health.watch import silence
-from sturdis.health.watch.delivery import Destination
 from sturdis.health.watch.history import History
-from sturdis.health.watch.observer import Stored
+from sturdis.health.watch.notify import silence
+from sturdis.health.watch.notify.delivery import Destination
+from sturdis.health.watch.observe.observer import Stored
 from sturdis.health.watch.state import State
 from sturdis.model import formats
 from tests.promises.build import EMBEDDED

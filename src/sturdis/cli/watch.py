@@ -32,7 +32,7 @@ from sturdis.errors import CHECK_FAILED, OK, UsageError
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.health.watch.dispatch import Deployment
+    from sturdis.health.watch.notify.dispatch import Deployment
     from sturdis.health.watch.run import Settings, View, Watcher
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
@@ -160,7 +160,7 @@ def _spec_error() -> str:
 
 
 def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
-    from sturdis.health.watch import ids
+    from sturdis.health.watch.judge import ids
 
     accepted = with_spec(output, ignore, spec)
     for warning in ids.misspelled_ids(accepted):
@@ -185,7 +185,7 @@ def deployment_of(
     spec: "Spec | None", name: str | None = None, page: str | None = None, board: str | None = None
 ) -> "Deployment":
     """Return the name and the links of a deployment: as typed, or else those of its spec."""
-    from sturdis.health.watch.dispatch import Deployment
+    from sturdis.health.watch.notify.dispatch import Deployment
 
     if spec is not None:
         name, page = name or spec.monitoring.watch.name, page or spec.monitoring.watch.url
@@ -207,8 +207,9 @@ def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> 
 
 
 def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
-    from sturdis.health.watch import silence, state
+    from sturdis.health.watch import state
     from sturdis.health.watch.notices import shown_time
+    from sturdis.health.watch.notify import silence
 
     if seconds > LONGEST_SILENCE:
         why = "it must be at most 7d; --ignore accepts a finding for good."
@@ -282,7 +283,7 @@ class _Printer:
         )
 
     def show(self, view: "View") -> None:
-        from sturdis.health.watch.ids import misspelled_queues
+        from sturdis.health.watch.judge.ids import misspelled_queues
 
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.dispatch import Deployment
 from sturdis.health.watch.history import DAY, HOUR, STEPS, Figures, Memory
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify.dispatch import Deployment
 from sturdis.health.watch.run import Watcher
 from sturdis.model.report import Severity
 

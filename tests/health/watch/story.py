@@ -3,9 +3,9 @@
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
-from sturdis.health.watch import rules, tracking
+from sturdis.health.watch.judge import rules, tracking
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tally import Record, Tally
+from sturdis.health.watch.stats.tally import Record, Tally
 from sturdis.model import formats
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.coverage import Coverage

@@ -7,9 +7,9 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
 from sturdis.health.watch.activity import JobFigures, QueueActivity
-from sturdis.health.watch.aftermath import DROPPED, FAILED_LEFT, REMOVED
+from sturdis.health.watch.judge.resolution import DROPPED, FAILED_LEFT, REMOVED
+from sturdis.health.watch.judge.tracking import advance
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tracking import advance
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity

@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.delivery import MAX_POSTS, Destination
-from sturdis.health.watch.message import Message
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify.delivery import MAX_POSTS, Destination
+from sturdis.health.watch.notify.message import Message
 from sturdis.model.report import Severity
 from tests.support.running import error_code, sturdis
 from tests.support.tls_servers import Authority

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
-from sturdis.health.watch import silence
-from sturdis.health.watch.delivery import Destination
-from sturdis.health.watch.dispatch import SETTLING_ROUNDS, Deployment, Dispatcher
+from sturdis.health.watch.judge.tracking import advance
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify import silence
+from sturdis.health.watch.notify.delivery import Destination
+from sturdis.health.watch.notify.dispatch import SETTLING_ROUNDS, Deployment, Dispatcher
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import StateFolder
-from sturdis.health.watch.tracking import advance
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity

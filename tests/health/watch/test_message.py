@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch import incidents
-from sturdis.health.watch.markup import markdown
-from sturdis.health.watch.message import SHORTENED, Message, Priority
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify import incidents
+from sturdis.health.watch.notify.markup import markdown
+from sturdis.health.watch.notify.message import SHORTENED, Message, Priority
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
 

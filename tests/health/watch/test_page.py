@@ -25,10 +25,10 @@ from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.errors import SturdisError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.backup import ArchiveView
-from sturdis.health.watch.dispatch import Deployment
 from sturdis.health.watch.history import DAY, HOUR, Figures, History, Memory
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify.dispatch import Deployment
+from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import content, findings
 from sturdis.health.watch.page.charts import when
 from sturdis.health.watch.page.content import CHARTED, Choice

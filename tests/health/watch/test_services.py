@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import apprise
 import pytest
 
-from sturdis.health.watch.services import (
+from sturdis.health.watch.notify.services import (
     PLUGINS,
     add_previews,
     common_service,
@@ -51,7 +51,7 @@ def test_any_other_url_is_left_to_apprise(url):
 @pytest.mark.slow
 def test_the_other_services_are_not_loaded():
     script = (
-        "import sys; from sturdis.health.watch.delivery import Destination\n"
+        "import sys; from sturdis.health.watch.notify.delivery import Destination\n"
         "for url in sys.argv[1:]: Destination(url, '')\n"
         "sys.exit('apprise.plugins.telegram' in sys.modules)"
     )

@@ -4,9 +4,9 @@ import pytest
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.watch import sight
+from sturdis.health.watch.judge import visibility
+from sturdis.health.watch.judge.tracking import advance
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tracking import advance
 from sturdis.model.commands import PLAIN
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
@@ -22,14 +22,14 @@ def told(pattern, step=60.0, *, has_store=False):
 
     r: a replica is connected; a: an archiver is; .: none of these.
     """
-    memory, tracked, news = sight.Sight(), {}, {}
+    memory, tracked, news = visibility.Sight(), {}, {}
     for number, sign in enumerate(pattern, 1):
         port = {"r": 6380, "a": 0}.get(sign)
         info = {"role": "master", "connected_slaves": str(int(port is not None))}
         info |= {} if port is None else {"slave0": f"ip=127.0.0.1,port={port},state=online"}
         diagnoses = Diagnoses("", [LOADING] * (sign == "!"), [NO_KEY] * (sign in "?!"))
         at, masters = step * number, [ServerActivity(2.0, info, info)]
-        memory, missed, seen = sight.compare(
+        memory, missed, seen = visibility.compare(
             memory, Round(at, at, diagnoses, masters), PLAIN, has_store=has_store
         )
         tracked, notices = advance(tracked, seen, missed, 1e9)

@@ -9,9 +9,9 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, KeyCheck, QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import Event, History
 from sturdis.health.doctor.judge.integrity import with_causes
-from sturdis.health.watch import events
+from sturdis.health.watch.judge import events
+from sturdis.health.watch.judge.tracking import advance
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tracking import advance
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.problems import Kind, Problem
 from sturdis.model.bullmq.queues import Queue

@@ -17,7 +17,7 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore.queues.from_stream import wait_for_archiver
 from sturdis.health.doctor.observe.queues import SMALL_SERVER
 from sturdis.health.watch.history import HOUR
-from sturdis.health.watch.message import Message
+from sturdis.health.watch.notify.message import Message
 from sturdis.health.watch.run import Settings, Watcher
 from sturdis.model.address import parse
 from sturdis.model.target import TargetRequest

@@ -158,7 +158,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
 def _beat(typed: str | None) -> "Beat | None":
     if (url := heartbeat_url(typed, HEARTBEAT_VARIABLE)) is None:
         return None
-    from sturdis.health.watch.delivery import Webhook
+    from sturdis.health.watch.notify.delivery import Webhook
 
     return Webhook(url, "the URL of the heartbeat").beat
 

@@ -12,6 +12,8 @@ from sturdis.model.bullmq.layout import SCHEDULED
 
 LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
 
+WITHHELD = "[error text withheld]"
+
 FEW = 3
 """Minimum number of jobs with the same outcome that counts as a pattern."""
 

@@ -20,15 +20,17 @@ from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, Us
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept
 from sturdis.health.doctor.observe.routine import Routine
 from sturdis.health.doctor.run import doctor
-from sturdis.health.watch import backup, counters, digest, events, ids, sight, tracking
+from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.backup import ArchiveView
-from sturdis.health.watch.delivery import Destination, Webhook
-from sturdis.health.watch.dispatch import Deployment, Dispatcher
-from sturdis.health.watch.gauges import Gauges, gauges_of
 from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
+from sturdis.health.watch.judge import counters, events, ids, tracking, visibility
 from sturdis.health.watch.notices import Notice, is_alarm, urgency
-from sturdis.health.watch.observer import Observer
+from sturdis.health.watch.notify.delivery import Destination, Webhook
+from sturdis.health.watch.notify.dispatch import Deployment, Dispatcher
+from sturdis.health.watch.observe import backup
+from sturdis.health.watch.observe.backup import ArchiveView
+from sturdis.health.watch.observe.gauges import Gauges, gauges_of
+from sturdis.health.watch.observe.observer import Observer
 from sturdis.health.watch.rounds import UNREACHABLE, Round
 from sturdis.health.watch.state import State, StateFolder, default_folder
 from sturdis.model import ignore, providers
@@ -291,7 +293,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             notices += [notice] if notice else []
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
         has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
-        state.sight, missed, round_ = sight.compare(
+        state.sight, missed, round_ = visibility.compare(
             state.sight, round_, commands, has_store=bool(self._archive)
         )
         detected = (*round_.diagnoses.found, *missed, *self._dispatcher.findings())

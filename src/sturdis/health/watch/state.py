@@ -9,12 +9,12 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.errors import DataError, OutputError
-from sturdis.health.watch.counters import Rises
 from sturdis.health.watch.digest import Digest
-from sturdis.health.watch.events import Baseline
+from sturdis.health.watch.judge.counters import Rises
+from sturdis.health.watch.judge.events import Baseline
+from sturdis.health.watch.judge.tracking import Tracked
+from sturdis.health.watch.judge.visibility import Sight
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.sight import Sight
-from sturdis.health.watch.tracking import Tracked
 from sturdis.model import formats
 from sturdis.model.target import UpServer
 

@@ -7,12 +7,12 @@ from math import ceil
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
-from sturdis.health.watch import reasons, rules, tracking
 from sturdis.health.watch.digest import Digest
+from sturdis.health.watch.judge import rules, sampling, tracking
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State
-from sturdis.health.watch.tally import Record, Tally
+from sturdis.health.watch.stats.tally import Record, Tally
 from sturdis.model import formats
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.events import Event
@@ -151,7 +151,7 @@ class Watcher:
         sample, has_workers = server.sample(), server.has_workers(minute)
         is_examined = any(
             entry.is_open for entry in state.findings.values()
-        ) or reasons.is_troubled(sample, self._tally, Expectation(), now, has_workers=has_workers)
+        ) or sampling.is_troubled(sample, self._tally, Expectation(), now, has_workers=has_workers)
         queues = [QueueSamples(sample, sample, history=History() if is_examined else None)]
         master = ServerActivity(2.0, {}, {}, clients=[WORKER] * has_workers, queues=queues)
         diagnoses = Diagnoses(

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.backup import ArchiveView
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page.charts import when
 from sturdis.model.commands import PLAIN
 from sturdis.text import pages

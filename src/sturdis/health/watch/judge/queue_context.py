@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSamples
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.tally import Record
+from sturdis.health.watch.stats.tally import Record
 from sturdis.model.commands import Commands
 
 MAX_NAMES_SHOWN = 3

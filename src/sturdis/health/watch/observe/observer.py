@@ -16,11 +16,11 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.observe.routine import Focus, Glance
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch import reasons, rules
-from sturdis.health.watch.feed import Feed
+from sturdis.health.watch.judge import rules, sampling
+from sturdis.health.watch.judge.tracking import Tracked
+from sturdis.health.watch.observe.event_reader import Feed
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tally import Record, Tally, without_ids
-from sturdis.health.watch.tracking import Tracked
+from sturdis.health.watch.stats.tally import Record, Tally, without_ids
 from sturdis.model import formats, replies
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
@@ -81,9 +81,9 @@ class Observer(AbstractContextManager["Observer"]):
         self._feeds_of_round: dict[str, Feed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
-        self._backoff: dict[Queue, reasons.Patience] = defaultdict(reasons.Patience)
+        self._backoff: dict[Queue, sampling.Patience] = defaultdict(sampling.Patience)
         self._open: list[Tracked] = []
-        self._round, self._last_survey, self._began = 0, -reasons.TURN_ROUNDS, 0.0
+        self._round, self._last_survey, self._began = 0, -sampling.TURN_ROUNDS, 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # the masters of a Redis Cluster are sampled side by side
         for warning in expectations.unknown_keys():
@@ -103,7 +103,7 @@ class Observer(AbstractContextManager["Observer"]):
             for entry in self._open
             if entry.finding.id in NEED_A_SURVEY and not entry.finding.queue
         )
-        if lacks_evidence or self._round - self._last_survey >= reasons.TURN_ROUNDS:
+        if lacks_evidence or self._round - self._last_survey >= sampling.TURN_ROUNDS:
             self._last_survey = self._round
             return True
         return False
@@ -134,7 +134,7 @@ class Observer(AbstractContextManager["Observer"]):
             for snapshot in glance.queues
             if self._needs_sampling(snapshot, feed, clients) or str(snapshot.queue) in with_findings
         }
-        is_strained = reasons.is_strained(previous_info, glance.info, glance.at - previous_at)
+        is_strained = sampling.is_strained(previous_info, glance.info, glance.at - previous_at)
         return Focus(chosen, "" in with_findings or is_strained)
 
     def _read(self, link: Link, feed: Feed, glance: Glance) -> None:
@@ -156,11 +156,11 @@ class Observer(AbstractContextManager["Observer"]):
     def _needs_sampling(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
         queue, now = snapshot.queue, feed.now
         tally, expected = feed.tallies[queue], self._expectations.of(queue)
-        hints = [*reasons.hints(snapshot, self._snapshots.get(queue), tally, now)]
+        hints = [*sampling.hints(snapshot, self._snapshots.get(queue), tally, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
         # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
         has_workers = isinstance(clients.clients, Unseen) or bool(clients.named_for(queue))
-        return is_due or reasons.is_troubled(
+        return is_due or sampling.is_troubled(
             snapshot, tally, expected, now, has_workers=has_workers
         )
 

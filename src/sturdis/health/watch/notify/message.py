@@ -12,8 +12,8 @@ from urllib.parse import urlencode
 from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import RANKS, Diagnosis
-from sturdis.health.watch.markup import inert
 from sturdis.health.watch.notices import KINDS, Notice, shown_time
+from sturdis.health.watch.notify.markup import inert
 from sturdis.model import formats
 from sturdis.model.report import Severity
 from sturdis.text.pasteable import commands_last, split_commands

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
 from sturdis.health.doctor.judge.jobs import CHURN, REFUSED_WRITES
 from sturdis.health.doctor.judge.trends import OVERLONG_SECONDS
-from sturdis.health.watch.tally import Tally
+from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import replies
 from sturdis.model.bullmq.expectations import Expectation
 from sturdis.model.bullmq.queues import QueueSnapshot, unfinished

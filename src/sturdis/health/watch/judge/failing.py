@@ -5,17 +5,17 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.history import WITHHELD
 from sturdis.health.doctor.judge import expected, outcomes
 from sturdis.health.doctor.judge.advice import possible
 from sturdis.health.doctor.judge.outcomes import DAY, HOUR, STALLED
-from sturdis.health.doctor.observe.routine import WITHHELD
 from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.aftermath import name_filters
-from sturdis.health.watch.case import MAX_NAMES_SHOWN, Case
-from sturdis.health.watch.habits import late_seconds
+from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, Case
+from sturdis.health.watch.judge.resolution import name_filters
 from sturdis.health.watch.notices import FAILING
-from sturdis.health.watch.tally import OTHER_NAMES, Record
-from sturdis.health.watch.windows import LONG_STREAK, STREAK, Failing, Runs
+from sturdis.health.watch.stats.failure_baseline import LONG_STREAK, STREAK, Failing, Runs
+from sturdis.health.watch.stats.tally import OTHER_NAMES, Record
+from sturdis.health.watch.stats.traffic_baseline import late_seconds
 from sturdis.model.bullmq.failures import grouped
 from sturdis.model.report import Severity
 from sturdis.text.units import counted, lasting, listed, printable, shortened

@@ -6,8 +6,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
+from sturdis.health.watch.judge.tracking import Tracked
 from sturdis.health.watch.notices import Kind, Notice, is_problem
-from sturdis.health.watch.tracking import Tracked
 from sturdis.model import formats
 
 FILE = "silence.json"

@@ -12,8 +12,8 @@ from itertools import islice
 from msgspec import Struct
 
 from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.habits import Arrivals, Waits
-from sturdis.health.watch.windows import Runs
+from sturdis.health.watch.stats.failure_baseline import Runs
+from sturdis.health.watch.stats.traffic_baseline import Arrivals, Waits
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import ENDS, MOVES, Event
 from sturdis.model.bullmq.queues import QueueSnapshot, unfinished

@@ -11,10 +11,10 @@ from sturdis.health.doctor.judge import expected
 from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task
 from sturdis.health.doctor.judge.waiting import HANGS, RESTART
 from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.case import MAX_NAMES_SHOWN, Case
-from sturdis.health.watch.habits import Backlog, late_seconds
+from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, Case
 from sturdis.health.watch.notices import WAITING
-from sturdis.health.watch.tally import OTHER_NAMES
+from sturdis.health.watch.stats.tally import OTHER_NAMES
+from sturdis.health.watch.stats.traffic_baseline import Backlog, late_seconds
 from sturdis.model.report import Severity
 from sturdis.text.units import lasting, lasting_precisely, listed, printable
 

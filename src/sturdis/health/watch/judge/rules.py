@@ -12,12 +12,12 @@ from sturdis.health.doctor.diagnosis import Diagnosis, ranked
 from sturdis.health.doctor.judge import expected
 from sturdis.health.doctor.judge.advice import possible
 from sturdis.health.doctor.judge.outcomes import DAY, HOUR
-from sturdis.health.watch import failing, waiting
-from sturdis.health.watch.case import MAX_NAMES_SHOWN, Case
-from sturdis.health.watch.habits import late_seconds
+from sturdis.health.watch.judge import failing, waiting
+from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, Case
 from sturdis.health.watch.notices import FAILING, WAITING, symptom_of
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.tally import Schedule, Tally, without_ids
+from sturdis.health.watch.stats.tally import Schedule, Tally, without_ids
+from sturdis.health.watch.stats.traffic_baseline import late_seconds
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity

@@ -9,7 +9,7 @@ from sturdis.errors import closest
 from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import FORMER_IDS, OTHER, Diagnosis
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch import sight
+from sturdis.health.watch.judge import visibility
 from sturdis.model import ignore
 from sturdis.model.bullmq.problems import Kind
 from sturdis.model.bullmq.queues import Queue
@@ -18,7 +18,8 @@ from sturdis.text.redaction import without_passwords
 from sturdis.text.units import printable
 
 UNSEEN_IDS = (
-    *sight.SUBJECTS, sight.CHECKS, OTHER, "connection", "files", "queues.all", "queues.keys",
+    *visibility.SUBJECTS, visibility.CHECKS, OTHER, "connection", "files", "queues.all",
+    "queues.keys",
     "queues.memory", "server",
 )  # fmt: skip
 

@@ -12,10 +12,10 @@ from msgspec import Struct
 
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch import incidents, silence
-from sturdis.health.watch.delivery import Destination, Webhook
-from sturdis.health.watch.message import Message
 from sturdis.health.watch.notices import Notice, fingerprint
+from sturdis.health.watch.notify import incidents, silence
+from sturdis.health.watch.notify.delivery import Destination, Webhook
+from sturdis.health.watch.notify.message import Message
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State, StateFolder
 from sturdis.model.report import Severity

@@ -12,10 +12,10 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from sturdis.access import certificates
 from sturdis.errors import UsageError
-from sturdis.health.watch.markup import adaptive_card, inert, markdown
-from sturdis.health.watch.message import Message, Priority
 from sturdis.health.watch.notices import RESOLVED
-from sturdis.health.watch.services import (
+from sturdis.health.watch.notify.markup import adaptive_card, inert, markdown
+from sturdis.health.watch.notify.message import Message, Priority
+from sturdis.health.watch.notify.services import (
     add_previews,
     common_service,
     normalize_discord_url,

@@ -12,9 +12,10 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import History
-from sturdis.health.watch import aftermath, notices
+from sturdis.health.watch import notices
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.aftermath import Toll
+from sturdis.health.watch.judge import resolution
+from sturdis.health.watch.judge.resolution import Toll
 from sturdis.health.watch.notices import Kind, Notice, is_problem, key_of, symptom_of, urgency
 from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
 from sturdis.model.commands import PLAIN, Commands
@@ -216,7 +217,7 @@ def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
     finding, how = tracked.notified_as or tracked.finding, _resolution_note(tracked)
     end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
     if tracked.toll and is_problem(finding):
-        return aftermath.with_remains(end, tracked.toll, round_, commands)
+        return resolution.with_remains(end, tracked.toll, round_, commands)
     return end
 
 
@@ -256,7 +257,7 @@ def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) 
         seen_at=round_.at,
         is_deleted=False,
         is_cured=False,
-        toll=aftermath.with_round(before.toll if before.is_open else None, finding, round_),
+        toll=resolution.with_round(before.toll if before.is_open else None, finding, round_),
         has_lapsed=False,
         notified_as=before.notified_as or before.finding if before.notified_urgency else None,
         notified_subjects=notified_subjects,
@@ -300,7 +301,7 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
         tracked,
         consecutive_rounds=0,
         absent=tracked.absent + is_ruled_out,
-        toll=aftermath.with_round(tracked.toll, finding, round_),
+        toll=resolution.with_round(tracked.toll, finding, round_),
         has_lapsed=has_lapsed,
     )
 

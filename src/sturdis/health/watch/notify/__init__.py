@@ -1,0 +1,1 @@
+"""Formats notifications, and delivers them to chat services, pagers and webhooks."""

@@ -1,0 +1,1 @@
+"""Reads job events and the backup, and collects the values for metrics."""
