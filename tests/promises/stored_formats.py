@@ -114,7 +114,8 @@ FORMATS = {
     ),
     # Data directories and the user's state directory
     "server.json": Format(
-        "data.copy.folder access.local.data_folder model.servers", "model.servers:ServerRecord"
+        "data.shared.copy_folder access.local.data_folder model.servers",
+        "model.servers:ServerRecord",
     ),
     "sturdis.lock": Format("access.local.data_folder", "access.local.data_folder:Holder"),
     "sentinel.json": Format("deploy.up.sentinel.layout", "deploy.up.sentinel.layout:Parts"),

@@ -1,7 +1,7 @@
 """The data of a server, in a form that is the same on every release."""
 
 from sturdis.access.redis.client import Link
-from sturdis.data.migrate.copying import fields_of
+from sturdis.data.shared.key_copy import fields_of
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, Server
 

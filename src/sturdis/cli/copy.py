@@ -52,7 +52,7 @@ def _values(copied: "Copied") -> dict[str, object]:
 
 
 def _text(copied: "Copied") -> str:
-    from sturdis.data.copy.folder import installed_server
+    from sturdis.data.shared.copy_folder import installed_server
     from sturdis.text import units
 
     size = units.human_bytes(copied.size)

@@ -20,9 +20,9 @@ from sturdis.model.commands import PLAIN, option_words
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.repair.jobs import Resolution
     from sturdis.data.repair.plan import FilePlan, Plan, Repaired
     from sturdis.data.repair.undo import Undone
+    from sturdis.data.shared.job_states import Resolution
 
 
 SHOWN = 3

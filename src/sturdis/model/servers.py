@@ -107,6 +107,9 @@ def ends_whole(tail: bytes) -> bool:
 Product = Literal["redis", "valkey"]
 Version = tuple[int, int, int]
 
+FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
+"""First releases in which a single field of a hash can expire."""
+
 TESTED: dict[Product, tuple[tuple[int, int], ...]] = {
     "redis": ((6, 2), (7, 0), (7, 2), (7, 4), (8, 0), (8, 8)),
     "valkey": ((8, 1), (9, 1)),

@@ -9,7 +9,7 @@ from sturdis.access.redis.client import Link
 from sturdis.data.archive.stream import newer_commands
 from sturdis.data.archive.stream.parsing import commands
 from sturdis.data.archive.stream.translation import Translator
-from sturdis.data.repair.scratch_server import write_commands
+from sturdis.data.shared.scratch_server import write_commands
 from sturdis.model.address import Address
 from sturdis.model.rdb.checksum import crc64
 from sturdis.model.rdb.records import UnknownTypeError

@@ -12,8 +12,8 @@ import platformdirs
 import pytest
 
 from sturdis.access.redis.client import Link
-from sturdis.data.copy.folder import CopyFolder
 from sturdis.data.copy.server import CopySource
+from sturdis.data.shared.copy_folder import CopyFolder
 from sturdis.errors import DataError, TargetError
 from sturdis.model import address
 from sturdis.model.aof import copying

@@ -11,9 +11,10 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import REPLY_SECONDS, Link
-from sturdis.data.migrate import contents, copying, run
+from sturdis.data.migrate import contents, run
 from sturdis.data.migrate.plan import Goal
 from sturdis.data.migrate.server import NOTE_KEY
+from sturdis.data.shared import key_copy
 from sturdis.drill.events import Acknowledged, Done
 from sturdis.drill.ledger import Fate
 from sturdis.model.address import Address
@@ -215,7 +216,7 @@ def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
             assert set(source.call_all(locks)) == {b"OK"}
             source.call("HSET", "hash", "lasts", 1, "ends", 2)
             source.call("HPEXPIREAT", "hash", due + 1_000_000, "FIELDS", 1, "ends")
-            copying.copy_all(
+            key_copy.copy_all(
                 source,
                 target,
                 lambda _done: None,

@@ -3,8 +3,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.repair import mending, units
-from sturdis.data.repair.jobs import Job
 from sturdis.data.repair.mending import Increment, MendedFiles
+from sturdis.data.shared.job_states import Job
 from sturdis.model.aof.scan import run, scan
 from tests.data.repair.mails import BASE, SELECT, add, complete, fetch, flipped
 from tests.support.append_only import command

@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.data.repair.jobs import QueueJobs, QueueSurvey
 from sturdis.data.repair.readable import Readable
+from sturdis.data.shared.job_states import QueueJobs, QueueSurvey
 from sturdis.model.aof.resp import Span
 from sturdis.model.rdb.records import Record
 from tests.data.repair.mails import BASE, SELECT, add, complete, fetch

@@ -1,15 +1,15 @@
 import pytest
 
-from sturdis.data.repair import jobs, plan
-from sturdis.data.repair.jobs import (
+from sturdis.data.repair import plan
+from sturdis.data.repair.conflicts import Resolved, resolve
+from sturdis.data.shared import job_states
+from sturdis.data.shared.job_states import (
     HASH_FIELDS,
     REMOVED,
     Job,
     JobLastSeen,
     QueueJobs,
     QueueSurvey,
-    Resolved,
-    resolve,
     state_by_hash,
 )
 from sturdis.model.bullmq.keys import Numbers
@@ -166,6 +166,6 @@ def test_ignores_job_orphaned_before_the_damage():
 def test_tracks_jobs_with_any_id(job_id):
     key, job = BASE + b":" + job_id, Job(0, BASE, job_id)
     fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
-    assert dict(jobs.told(0, fetched))[job].state == b"active"
-    deleted = dict(jobs.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
+    assert dict(job_states.told(0, fetched))[job].state == b"active"
+    deleted = dict(job_states.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
     assert {one: last.state for one, last in deleted.items() if one.base == BASE} == {job: b""}

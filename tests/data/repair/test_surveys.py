@@ -1,6 +1,6 @@
 import pytest
 
-from sturdis.data.repair.jobs import QueueJobs, QueueSurvey
+from sturdis.data.shared.job_states import QueueJobs, QueueSurvey
 
 pytestmark = pytest.mark.pure
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.data.repair import run, scratch_server, units
+from sturdis.data.repair import run, units
+from sturdis.data.shared import scratch_server
 from sturdis.errors import DataError
 from tests import matrix
 from tests.data.repair.mails import SELECT

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from sturdis.access.local import signals
 from sturdis.access.reach.server import reach
-from sturdis.data.copy.folder import CopyFolder
 from sturdis.data.copy.server import CopySource
+from sturdis.data.shared.copy_folder import CopyFolder
 from sturdis.model.aof import copying
 from sturdis.model.aof.copying import Copied, CopyProgress
 from sturdis.model.spec import Spec

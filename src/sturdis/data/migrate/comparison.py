@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask, steps
-from sturdis.data.migrate import copying
-from sturdis.data.migrate.copying import Dialect
+from sturdis.data.shared import key_copy
+from sturdis.data.shared.key_copy import Dialect
 from sturdis.model.replies import Command, text
 from sturdis.text.units import printable
 
@@ -34,7 +34,7 @@ def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[
     compared = 0
     for db in keyspace.databases(leader):
         with keyspace.selected(leader, db), keyspace.selected(follower, db):
-            for keys in steps(leader, at_once=copying.AT_ONCE):
+            for keys in steps(leader, at_once=key_copy.AT_ONCE):
                 differing += [(db, key) for key in _differing(leader, follower, keys)]
                 compared += len(keys)
                 tell(compared)
@@ -63,8 +63,12 @@ def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[byte
 def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
     """Return a digest of each key's value. For an unsupported type, return only the type."""
     kinds = dict(zip(keys, map(text, ask(link, (("TYPE", key) for key in keys))), strict=True))
-    values = copying.read_values(link, [key for key in keys if kinds[key] in copying.FIRST], COMMON)
-    unsupported = {key: kind for key, kind in kinds.items() if kind not in {*copying.FIRST, "none"}}
+    values = key_copy.read_values(
+        link, [key for key in keys if kinds[key] in key_copy.FIRST], COMMON
+    )
+    unsupported = {
+        key: kind for key, kind in kinds.items() if kind not in {*key_copy.FIRST, "none"}
+    }
     return {
         **unsupported,
         **{value.key: (value.expires, _digest(value.writes)) for value in values},

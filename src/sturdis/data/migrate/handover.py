@@ -16,20 +16,13 @@ from sturdis.access.local import clock
 from sturdis.access.redis import backlog
 from sturdis.access.redis.client import REPLY_SECONDS
 from sturdis.access.redis.foreign import ForeignChanges
-from sturdis.data.migrate import (
-    comparison,
-    contents,
-    copying,
-    functions,
-    inventory,
-    observed,
-    way_back,
-)
+from sturdis.data.migrate import comparison, contents, inventory, observed, way_back
 from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.data.migrate.observed import Observed
 from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side, Step
 from sturdis.data.migrate.replicas import await_replicas, resume_failovers
 from sturdis.data.migrate.server import BACKLOG, NOTE_KEY, RELAXED, SETTINGS, MovingServer
+from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.commands import PLAIN
 from sturdis.model.replies import number
@@ -363,7 +356,7 @@ class Handover:
                     raise _used_already(server, closed, changed_keys)
                 self._tell(f"{copied:,} of {total:,} keys are copied")
 
-            copying.copy_all(
+            key_copy.copy_all(
                 closed.link,
                 server.link,
                 tell,

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask, steps
-from sturdis.data.migrate import copying
 from sturdis.data.migrate.compatibility import Inventory, OtherKeys
 from sturdis.data.migrate.observed import Observed
+from sturdis.data.shared import key_copy
 from sturdis.model import replies, servers
 from sturdis.model.replies import ErrorReply, count, text, texts
 from sturdis.text.units import printable
@@ -60,7 +60,7 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
             tell(f"the types of {read:,} keys are checked")
     other_keys = (
         OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
-        for kind in sorted(counts.keys() - {*copying.FIRST, "none"})
+        for kind in sorted(counts.keys() - {*key_copy.FIRST, "none"})
     )
     example = printable((expiring or b"").decode(errors="replace"))
     return Inventory(tuple(other_keys), expiring is not None, encoded, idempotent, example)
@@ -77,7 +77,7 @@ def _types(link: Link) -> Iterator[Mapping[bytes, str]]:
     """Yield batches of keys with their types, while their database is selected."""
     for db in keyspace.databases(link):
         with keyspace.selected(link, db):
-            for keys in steps(link, at_once=copying.AT_ONCE):
+            for keys in steps(link, at_once=key_copy.AT_ONCE):
                 kinds = ask(link, (("TYPE", key) for key in keys))
                 yield dict(zip(keys, map(text, kinds), strict=True))
 
@@ -99,7 +99,7 @@ def _hash_with_expiry(link: Link, hashes: Sequence[bytes]) -> bytes | None:
 
 def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
     infos = link.call_all([("XINFO", "STREAM", key) for key in streams])
-    return sum(count(copying.fields_of(stream).get("iids-tracked")) > 0 for stream in infos)
+    return sum(count(key_copy.fields_of(stream).get("iids-tracked")) > 0 for stream in infos)
 
 
 def unknown_writes(link: Link, other: Link) -> dict[str, int]:

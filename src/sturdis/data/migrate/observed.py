@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from sturdis.data.migrate.plan import Note, Role, Standing
 from sturdis.model import replies, servers
-from sturdis.model.servers import Product, Release
+from sturdis.model.servers import FIELDS_EXPIRE, Release
 
 NOWHERE = ("127.0.0.1", 0)
 """The REPLICAOF address that "closes" a server: makes it read-only while it keeps its data.
@@ -15,8 +15,6 @@ NOWHERE = ("127.0.0.1", 0)
 Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
 """
 
-FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
-"""First releases in which a single field of a hash can expire."""
 
 BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 """Built-in features that are listed as modules, and store nothing outside of keys."""

@@ -9,15 +9,7 @@ from msgspec import structs
 from sturdis.access.local import clock, signals
 from sturdis.access.reach.server import enter, locate
 from sturdis.access.redis.client import RefusedError
-from sturdis.data.migrate import (
-    contents,
-    functions,
-    inventory,
-    plan,
-    preflight,
-    trial_job,
-    way_back,
-)
+from sturdis.data.migrate import contents, inventory, plan, preflight, trial_job, way_back
 from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
 from sturdis.data.migrate.forward import ForwardedClients, refuse_copying, refuse_unlike
 from sturdis.data.migrate.handover import GRACE_SECONDS, Clients, Handover
@@ -26,6 +18,7 @@ from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side
 from sturdis.data.migrate.preflight import Survey
 from sturdis.data.migrate.sentinels import SentinelGroup
 from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import address as addresses
 from sturdis.model import providers

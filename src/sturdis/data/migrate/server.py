@@ -14,10 +14,11 @@ from msgspec import Struct
 from sturdis.access.redis import fallbacks
 from sturdis.access.redis.client import Link, info
 from sturdis.access.redis.dragonfly import emulates_cluster
-from sturdis.data.migrate import functions, inventory, observed, preflight, trial_job
+from sturdis.data.migrate import inventory, observed, preflight, trial_job
 from sturdis.data.migrate.compatibility import Inventory
 from sturdis.data.migrate.observed import NOWHERE, Observed
 from sturdis.data.migrate.plan import Note
+from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import formats, servers
 from sturdis.model.address import Address

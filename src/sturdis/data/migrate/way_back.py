@@ -1,9 +1,10 @@
 """The preflight of `--abort`: whether the old server can take all that was written since."""
 
-from sturdis.data.migrate import compatibility, functions, inventory
+from sturdis.data.migrate import compatibility, inventory
 from sturdis.data.migrate.compatibility import Transfer
 from sturdis.data.migrate.plan import AT_OLD, Pair, Role, Side
 from sturdis.data.migrate.server import MovingServer
+from sturdis.data.shared import functions
 from sturdis.errors import MigrateError
 from sturdis.text.units import listed
 

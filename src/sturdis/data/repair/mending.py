@@ -13,12 +13,13 @@ from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from sturdis.data.repair import jobs, regions
+from sturdis.data.repair import regions
 from sturdis.data.repair.frames import Correction
-from sturdis.data.repair.jobs import Job, JobLastSeen
 from sturdis.data.repair.regions import Databases, Gap, Regions, selected
-from sturdis.data.repair.units import Unit, Words, units, written
-from sturdis.model.aof.resp import Span
+from sturdis.data.repair.units import Unit, units, written
+from sturdis.data.shared import job_states
+from sturdis.data.shared.job_states import Job, JobLastSeen
+from sturdis.model.aof.resp import Span, Words
 
 MOST_NOTES = 1_000
 """Maximum number of dropped commands that are reported individually."""
@@ -369,9 +370,9 @@ class _Writer:
     ) -> tuple[Words, ...] | None:
         """Return the commands that replace one: empty to drop it, None to keep it."""
         words = commands[number]
-        is_queue = self._mender.is_queue(jobs.split(words[1])[0])
-        if is_queue and jobs.is_blind(words):
-            replacement = jobs.explicit(words, commands)
+        is_queue = self._mender.is_queue(job_states.split(words[1])[0])
+        if is_queue and job_states.is_blind(words):
+            replacement = job_states.explicit(words, commands)
             if replacement is None:
                 self._note(unit, number, "which job it popped depends on lost data")
                 return ()
@@ -387,7 +388,7 @@ class _Writer:
 
         A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
         """
-        is_state = is_queue and jobs.split(words[1])[1] in jobs.PARTS
+        is_state = is_queue and job_states.split(words[1])[1] in job_states.PARTS
         return not is_state and self._mender.is_in_lost_bytes(words[1])
 
     def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
@@ -395,11 +396,11 @@ class _Writer:
         last_seen = self._mender.mending.told
         for words in commands:
             if words[0].upper() == b"SELECT":
-                last_seen.update(jobs.told(db, pending))
+                last_seen.update(job_states.told(db, pending))
                 db, pending = _db_after_command(words, db) or 0, []
             else:
                 pending.append(words)
-        last_seen.update(jobs.told(db, pending))
+        last_seen.update(job_states.told(db, pending))
 
     def _note(self, unit: Unit, number: int, why: str) -> None:
         command = unit.commands[number]

@@ -19,9 +19,9 @@ from sturdis.access.redis.client import Link, ask
 from sturdis.access.scratch import EndedError
 from sturdis.data.repair import copies
 from sturdis.data.repair.folder import RepairFolder, unreadable, unwritable
-from sturdis.data.repair.jobs import Resolution
 from sturdis.data.repair.proof import ProvenPlan
-from sturdis.data.repair.scratch_server import Scratch
+from sturdis.data.shared.job_states import Resolution
+from sturdis.data.shared.scratch_server import Scratch
 from sturdis.model import servers
 from sturdis.model.aof import guard
 from sturdis.model.aof.manifest import Manifest

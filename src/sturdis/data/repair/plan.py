@@ -7,13 +7,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from sturdis.data.repair import filesets, jobs, mending, regions, snapshots
+from sturdis.data.repair import filesets, mending, regions, snapshots
 from sturdis.data.repair.filesets import FileSet
-from sturdis.data.repair.jobs import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
 from sturdis.data.repair.mending import Increment, MendedFiles, Note
 from sturdis.data.repair.readable import Readable
 from sturdis.data.repair.regions import Gap, GapKind
 from sturdis.data.repair.snapshots import BaseState, Snapshot
+from sturdis.data.shared import job_states
+from sturdis.data.shared.job_states import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
 from sturdis.model.aof import guard
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.model.aof.resp import Span
@@ -399,7 +400,7 @@ def losses(
     lost_keys = snapshots.lost_keys(salvaged.losses) if salvaged else {}
     by_queue: dict[tuple[int, bytes], set[bytes]] = {}
     for db, key in lost_keys:
-        base, part = jobs.split(key)
+        base, part = job_states.split(key)
         by_queue.setdefault((db, base), set()).add(part)
     lost: dict[str, int] = {}
     for queue in now.queues:
@@ -407,14 +408,14 @@ def losses(
         lost_ids = {job for job in placed if job not in queue.hashes or job in queue.without_data}
         in_lost_bytes = named.get(queue.base, set())
         in_lost_keys = by_queue.get((queue.db, queue.base), set())
-        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *jobs.PARTS}:
+        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *job_states.PARTS}:
             last_seen = told.get(Job(queue.db, queue.base, job))
             if last_seen is None or last_seen.state != REMOVED:
                 lost_ids.add(job)
         count = sum(not queue.is_marker(job) for job in lost_ids)
         if count:
-            lost[jobs.key_name(queue.db, queue.base)] = count
-    names = tuple(jobs.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
+            lost[job_states.key_name(queue.db, queue.base)] = count
+    names = tuple(job_states.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
     if draft.snapshot is None or salvaged is None:
         return Losses(lost)
     base_file = draft.parts.files.base

@@ -8,14 +8,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sturdis.access.scratch import EndedError
-from sturdis.data.repair import filesets, frames, jobs, readable, regions, snapshots, units
+from sturdis.data.repair import conflicts, filesets, frames, readable, regions, snapshots, units
 from sturdis.data.repair import plan as repair_plan
+from sturdis.data.repair.conflicts import Resolved
 from sturdis.data.repair.filesets import FileSet
 from sturdis.data.repair.folder import FolderContents, RepairFolder
-from sturdis.data.repair.jobs import QueueSurvey, Resolved
 from sturdis.data.repair.plan import Chunks, Draft, FolderParts, Losses, Plan
 from sturdis.data.repair.readable import Readable
-from sturdis.data.repair.scratch_server import Scratch, ScratchFolder, ScratchServer
+from sturdis.data.shared.job_states import QueueSurvey
+from sturdis.data.shared.scratch_server import Scratch, ScratchFolder, ScratchServer
 from sturdis.errors import DataError, suppress_codes
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
@@ -275,7 +276,7 @@ class Planner:
         highest = {base: Numbers.of(ids) for base, ids in lost_ids.items()}
         resolved = Resolved((), ())
         if signs or not draft.is_complete:
-            resolved = jobs.resolve(before, survey, last_seen, highest)
+            resolved = conflicts.resolve(before, survey, last_seen, highest)
         losses = repair_plan.losses(draft, survey, lost_ids, last_seen)
         try:
             after = self._prove(draft, scratch, resolved)

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from sturdis.data.repair import jobs
-from sturdis.data.repair.jobs import PENDING, REMOVED, Job, JobLastSeen, QueueSurvey
 from sturdis.data.repair.snapshots import Snapshot
-from sturdis.data.repair.units import KNOWN, Words, units
-from sturdis.model.aof.resp import Span
+from sturdis.data.repair.units import KNOWN, units
+from sturdis.data.shared import job_states
+from sturdis.data.shared.job_states import PENDING, REMOVED, Job, JobLastSeen, QueueSurvey
+from sturdis.model.aof.resp import Span, Words
 from sturdis.model.rdb import databases, layouts, records
 from sturdis.model.rdb.records import Data, Record, RecordError
 
@@ -36,7 +36,7 @@ _WRITING = frozenset(
 _EXPIRING = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _EXPIRY = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
 """Options of SET that set or keep a TTL."""
-_FINISHED = frozenset((*jobs.FINISHED, REMOVED))
+_FINISHED = frozenset((*job_states.FINISHED, REMOVED))
 
 _KEYLESS_WRITES = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
 """Commands that move or remove keys without naming them."""
@@ -73,13 +73,15 @@ class Readable:
                 pending: list[Words] = []
                 for command in unit.commands:
                     if command.name == b"SELECT" and command.words[1].isdigit():
-                        self.told.update(jobs.told(db or 0, pending if db is not None else ()))
+                        self.told.update(
+                            job_states.told(db or 0, pending if db is not None else ())
+                        )
                         db, pending = int(command.words[1]), []
                         continue
                     pending.append(command.words)
                     self._track(db, command.name, command.words)
                 if db is not None:
-                    self.told.update(jobs.told(db, pending))
+                    self.told.update(job_states.told(db, pending))
 
     def _track(self, db: int | None, name: bytes, words: Words) -> None:
         if name in (b"FLUSHALL", b"FLUSHDB"):
@@ -142,7 +144,10 @@ class Readable:
 
         A queue's state keys are checked through its jobs instead.
         """
-        return key not in self.unplaced and jobs.split(key)[1] not in jobs.LISTS | jobs.SETS
+        return (
+            key not in self.unplaced
+            and job_states.split(key)[1] not in job_states.LISTS | job_states.SETS
+        )
 
     def again(self, now: QueueSurvey) -> Iterator[str]:
         """Name each job that was finished or removed, and would run again."""
@@ -150,7 +155,7 @@ class Readable:
             for job, places in queue.places().items():
                 last = self.told.get(Job(queue.db, queue.base, job))
                 if last is not None and last.state in _FINISHED and places.keys() & PENDING:
-                    yield jobs.key_name(queue.db, queue.base + b":" + job)
+                    yield job_states.key_name(queue.db, queue.base + b":" + job)
 
 
 def _expires(words: Words) -> bool:
@@ -205,7 +210,11 @@ def by_queue(places: Iterable[tuple[int, bytes]], queues: QueueSurvey) -> Mappin
     known = {(queue.db, queue.base) for queue in queues.queues}
     counted: dict[str, int] = {}
     for db, key in places:
-        base = jobs.split(key)[0]
-        name = jobs.key_name(db, base) if (db, base) in known else jobs.key_name(db, b"other keys")
+        base = job_states.split(key)[0]
+        name = (
+            job_states.key_name(db, base)
+            if (db, base) in known
+            else job_states.key_name(db, b"other keys")
+        )
         counted[name] = counted.get(name, 0) + 1
     return counted

@@ -13,9 +13,10 @@ from enum import Enum
 
 from msgspec.structs import replace
 
-from sturdis.data.repair import frames, jobs, units
+from sturdis.data.repair import frames, units
 from sturdis.data.repair.frames import Correction
 from sturdis.data.repair.units import EXEC, Others
+from sturdis.data.shared import job_states
 from sturdis.model.aof import resp, scan
 from sturdis.model.aof.resp import Span
 from sturdis.model.aof.scan import Run, Tail
@@ -70,7 +71,7 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
         bounds.append(unit.start)
         if unit.start < until or not unit.is_transaction:
             continue
-        if jobs.event([command.words for command in unit.commands]) is None:
+        if job_states.event([command.words for command in unit.commands]) is None:
             continue
         first = first_offsets.setdefault(hash(text[unit.start : unit.end]), unit.start)
         if first < unit.start:

@@ -10,7 +10,7 @@ from sturdis.data.repair import original
 from sturdis.data.repair.folder import FolderContents, RepairFolder
 from sturdis.data.repair.plan import Plan, Repaired
 from sturdis.data.repair.proof import Planner, ProvenPlan
-from sturdis.data.repair.scratch_server import Scratch
+from sturdis.data.shared.scratch_server import Scratch
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
 from sturdis.model.aof import guard

@@ -3,14 +3,12 @@
 import itertools
 import operator
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from sturdis.model.aof import resp
+from sturdis.model.aof.resp import Words
 from sturdis.model.aof.scan import NAME_BYTES
-
-Words = Sequence[bytes]
-"""A command, its name first."""
 
 _BLOCK = 1 << 16
 """Bytes that are split into lines at once."""

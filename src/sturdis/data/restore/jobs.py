@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from sturdis.access.bullmq import pausing
-from sturdis.data.repair.jobs import Resolution
+from sturdis.data.shared.job_states import Resolution
 from sturdis.model.bullmq.queues import SPARE_IDS, Pause, QueueSnapshot
 from sturdis.queues import log
 

@@ -7,13 +7,12 @@ from sturdis.access.local import clock, signals
 from sturdis.access.redis import client, fallbacks, keyspace
 from sturdis.access.redis.client import Link, ask, steps
 from sturdis.access.redis.foreign import ForeignChanges
-from sturdis.data.migrate import copying, functions
-from sturdis.data.migrate.copying import Dialect
-from sturdis.data.migrate.observed import FIELDS_EXPIRE
-from sturdis.data.repair.jobs import Resolution
 from sturdis.data.restore.jobs import drop_staging
 from sturdis.data.restore.swap import MARK, STAGING, is_spare
 from sturdis.data.restore.transfer import KeyLog, Transfer, in_use, require
+from sturdis.data.shared import functions, key_copy
+from sturdis.data.shared.job_states import Resolution
+from sturdis.data.shared.key_copy import Dialect
 from sturdis.errors import TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
@@ -21,7 +20,7 @@ from sturdis.model.aof import stamp
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.facts import Unseen
 from sturdis.model.replies import ErrorReply, text
-from sturdis.model.servers import Release
+from sturdis.model.servers import FIELDS_EXPIRE, Release
 from sturdis.text.units import printable
 
 AT_ONCE = 200
@@ -156,7 +155,7 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
             for keys in steps(source):
                 kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
                 for key, kind in zip(keys, kinds, strict=True):
-                    if kind not in copying.FIRST and kind != "none":
+                    if kind not in key_copy.FIRST and kind != "none":
                         problem = f"{printable(text(key))} has the type {kind}"
                         raise _cannot_hold(address, f"{problem}, which only DUMP can copy")
     return Dialect(fields_expire, before_7=target.too_old)

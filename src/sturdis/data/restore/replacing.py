@@ -23,14 +23,14 @@ from sturdis.data.archive import layout, segments, status
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
-from sturdis.data.migrate import functions
-from sturdis.data.migrate.copying import Dialect
 from sturdis.data.restore import live, run, swap
 from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import UpTo, no_moment
 from sturdis.data.restore.run import Restored, RestoreRequest
 from sturdis.data.restore.swap import Contents, Swap
 from sturdis.data.restore.transfer import BATCH_BYTES, KeyLog, Transfer, require
+from sturdis.data.shared import functions
+from sturdis.data.shared.key_copy import Dialect
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address

@@ -26,9 +26,6 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
 from sturdis.data.archive.stream.damage import recording_damage
 from sturdis.data.archive.stream.loss.deletions import Event
-from sturdis.data.copy.folder import CopyFolder, installed_server
-from sturdis.data.repair.jobs import Resolution
-from sturdis.data.repair.scratch_server import ScratchFolder, ScratchServer
 from sturdis.data.restore import fetching, plan
 from sturdis.data.restore.fetching import (
     BASE,
@@ -53,6 +50,9 @@ from sturdis.data.restore.live import (
 from sturdis.data.restore.plan import AtOffset, Gap, Wanted
 from sturdis.data.restore.points import DeletedJobs
 from sturdis.data.restore.points import choose as choose  # noqa: PLC0414  released here
+from sturdis.data.shared.copy_folder import CopyFolder, installed_server
+from sturdis.data.shared.job_states import Resolution
+from sturdis.data.shared.scratch_server import ScratchFolder, ScratchServer
 from sturdis.errors import DataError, TargetError
 from sturdis.model import servers
 from sturdis.model.aof import guard

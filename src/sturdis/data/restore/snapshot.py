@@ -17,10 +17,10 @@ from sturdis.data.archive.layout import Chain, Place, Segment, SnapshotRecord
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.data.archive.stream.primary import Primary
-from sturdis.data.copy.folder import CopyFolder
 from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest, Restoring, is_release, loaded
+from sturdis.data.shared.copy_folder import CopyFolder
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
 from sturdis.model.servers import Server

@@ -9,8 +9,8 @@ import msgspec
 
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link, RefusedError, ask
-from sturdis.data.migrate import copying
-from sturdis.data.migrate.copying import Dialect
+from sturdis.data.shared import key_copy
+from sturdis.data.shared.key_copy import Dialect
 from sturdis.errors import TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
@@ -147,7 +147,7 @@ class Transfer:
                 require(reply, text(key), self._address)
 
     def _copy_values(self, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
-        values = copying.read_values(self._source, keys, dialect)
+        values = key_copy.read_values(self._source, keys, dialect)
         if self._existing([value.key for value in values]):
             repeated = self._log.among(self._db, keys)
             values = [value for value in values if value.key not in repeated]

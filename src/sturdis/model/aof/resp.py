@@ -6,10 +6,13 @@ the others match what they write.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 
 from msgspec import Struct
+
+Words = Sequence[bytes]
+"""A command, its name first."""
 
 CRLF = b"\r\n"
 

@@ -1,4 +1,4 @@
-"""Infers the states of BullMQ jobs from commands, and resolves conflicts after data loss.
+"""Infers the states of BullMQ jobs from commands and keys.
 
 The AOF records the effects of BullMQ's scripts, not their calls: `LREM active`, `ZADD completed`.
 """
@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from sturdis.data.repair.units import Words
+from sturdis.model.aof.resp import Words
 from sturdis.model.bullmq import keys as bullmq_keys
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import STATES, Numbers, is_marker
-from sturdis.model.bullmq.queues import DELAY_UNIT, SPARE_IDS
+from sturdis.model.bullmq.keys import STATES, is_marker
+from sturdis.model.bullmq.queues import DELAY_UNIT
 
 LISTS = frozenset(state.part.encode() for state in STATES if state.count == "LLEN")
 SETS = frozenset(state.part.encode() for state in STATES if state.count == "ZCARD")
@@ -309,16 +309,6 @@ def key_name(db: int, key: bytes) -> str:
     return f"{text} (database {db})" if db else text
 
 
-LATEST = (
-    b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
-    b"paused",
-)  # fmt: skip
-"""States from latest to earliest in a job's life.
-
-A job in two states keeps the later one, unless a surviving write shows which is right.
-"""
-
-
 @dataclass(frozen=True)
 class Resolution:
     """A corrective command to append, and its reason."""
@@ -330,170 +320,3 @@ class Resolution:
     def __str__(self) -> str:
         shown = b" ".join(self.words).decode(errors="backslashreplace")
         return f"SELECT {self.db}; {shown}" if self.db else shown
-
-
-@dataclass(frozen=True)
-class Resolved:
-    """The corrective commands, and the cases left to the user."""
-
-    commands: tuple[Resolution, ...]
-    undecided: tuple[str, ...]
-
-
-def resolve(
-    before: QueueSurvey | None,
-    now: QueueSurvey,
-    told: Mapping[Job, JobLastSeen],
-    lost: Mapping[bytes, Numbers],
-) -> Resolved:
-    """Return the commands that make every queue consistent again.
-
-    Args:
-        before: The queues after truncating at the first damage; None if that does not load.
-        now: The queues with all surviving writes applied.
-        told: Each job's last state according to the writes after the damage.
-        lost: The highest job IDs in the lost bytes, by queue prefix.
-    """
-    commands: list[Resolution] = []
-    undecided: list[str] = []
-    earlier = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
-    for queue in now.queues:
-        resolver = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
-        commands.extend(resolver.commands())
-        undecided.extend(resolver.undecided)
-        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
-        commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
-        if beyond := max(numbers.beyond for numbers in id_numbers):
-            undecided.append(
-                f"{key_name(queue.db, queue.base)}: the number {beyond} is named as an id; its "
-                f"counter is not raised above it, as from 10^14 on BullMQ gives one id twice"
-            )
-    return Resolved(tuple(commands), tuple(undecided))
-
-
-def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
-    wanted = max(queue.counter, highest) + SPARE_IDS
-    why = f"new jobs get ids above {wanted}, and above every id that was lost"
-    words = (b"INCRBY", queue.base + b":id", b"%d" % (wanted - queue.counter))
-    return Resolution(queue.db, words, why)
-
-
-def _is_in_state(state: bytes, places: Mapping[bytes, int]) -> bool:
-    """Return whether a job is in `state`; BullMQ 5 renames `wait` when it pauses a queue."""
-    waiting = {b"wait", b"paused"}
-    return state in places or (state in waiting and bool(waiting & places.keys()))
-
-
-class _QueueResolver:
-    """Resolves the conflicts of one queue."""
-
-    def __init__(
-        self, queue: QueueJobs, earlier: QueueJobs | None, last_seen: Mapping[Job, JobLastSeen]
-    ) -> None:
-        self._queue = queue
-        self._earlier = earlier
-        self._last_seen = last_seen
-        self.undecided: list[str] = []
-
-    def commands(self) -> Iterator[Resolution]:
-        """Yield the queue's corrective commands."""
-        for job_id, places in sorted(self._queue.places().items()):
-            if not self._queue.is_marker(job_id):
-                yield from self._resolve_placed(job_id, dict(places))
-        earlier_orphans = self._earlier.orphans if self._earlier else frozenset()
-        for job_id in sorted(self._queue.orphans - earlier_orphans):
-            yield from self._resolve_orphan(job_id)
-
-    def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
-        """Yield the corrections for a job; `places` counts its entries in each state."""
-        queue = self._queue
-        if job_id not in queue.hashes:
-            yield from self._remove(job_id, places, None, "its hash is lost")
-            return
-        if job_id in queue.without_data and (pending := places.keys() & PENDING):
-            pending_places = {part: places[part] for part in pending}
-            yield from self._remove(job_id, pending_places, None, "its data is lost")
-            self.undecided.append(f"{self._job_name(job_id)}: its data is lost")
-            places = {part: count for part, count in places.items() if part not in pending}
-        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if last_seen is not None and last_seen.state == REMOVED:
-            yield from self._remove(job_id, places, None, "it was removed")
-        elif last_seen is not None and last_seen.state in PENDING and places.keys() & FINISHED:
-            yield from self._keep_finished(job_id, places, last_seen)
-        elif last_seen is not None and places and not _is_in_state(last_seen.state, places):
-            yield from self._move(job_id, places, last_seen)
-        elif len(places) > 1 or sum(places.values()) > 1:
-            kept = (
-                last_seen.state
-                if last_seen and last_seen.state in places
-                else next(state for state in LATEST if state in places)
-            )
-            why = "its last surviving write" if last_seen else "the later of its states"
-            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
-
-    def _keep_finished(
-        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
-    ) -> Iterator[Resolution]:
-        """Leave a finished job finished: the later write may be stale or duplicated."""
-        kept = next(state for state in LATEST if state in places)
-        yield from self._remove(
-            job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
-        )
-        self.undecided.append(
-            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later write puts it "
-            f"into {last_seen.state.decode()}; if it was retried, retry it again"
-        )
-
-    def _move(
-        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
-    ) -> Iterator[Resolution]:
-        """Remove a job from its current states, and add it to its last seen state."""
-        why = "its last surviving write"
-        yield from self._remove(
-            job_id, places, None, f"it goes into {last_seen.state.decode()}: {why}"
-        )
-        yield self._add(job_id, last_seen, why)
-
-    def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
-        key = self._queue.base + b":" + state.state
-        words = (
-            (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
-        )
-        reason = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
-        return Resolution(self._queue.db, words, reason)
-
-    def _remove(
-        self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
-    ) -> Iterator[Resolution]:
-        """Remove a job from its states, leaving one entry in `kept`."""
-        for part in sorted(places):
-            key, count = self._queue.base + b":" + part, places[part]
-            if part == kept:
-                count -= 1
-            if count < 1:
-                continue
-            if part in LISTS:  # newer entries are at the head of a list
-                words: Words = (b"LREM", key, b"%d" % count, job_id)
-            else:
-                words = (b"ZREM", key, job_id)
-            yield Resolution(self._queue.db, words, self._reason(job_id, why))
-
-    def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
-        queue = self._queue
-        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if last_seen is not None and last_seen.state == REMOVED:
-            return
-        state = last_seen or queue.by_hash.get(job_id)
-        if job_id in queue.without_data:
-            self.undecided.append(
-                f"{self._job_name(job_id)}: its hash remains, but its data is lost"
-            )
-        elif state is not None:
-            why = "its last surviving write" if last_seen else "inferred from its hash"
-            yield self._add(job_id, state, why)
-
-    def _job_name(self, job_id: bytes) -> str:
-        return key_name(self._queue.db, self._queue.base + b":" + job_id)
-
-    def _reason(self, job_id: bytes, why: str) -> str:
-        return f"job {self._job_name(job_id)}: {why}"

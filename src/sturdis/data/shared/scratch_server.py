@@ -14,8 +14,8 @@ from sturdis.access.bullmq.queues import JobIds
 from sturdis.access.redis import client, rewrite
 from sturdis.access.redis.client import Link, ask
 from sturdis.access.scratch import EndedError
-from sturdis.data.repair import jobs
-from sturdis.data.repair.jobs import JobLastSeen, QueueJobs, QueueSurvey, Resolution
+from sturdis.data.shared import job_states
+from sturdis.data.shared.job_states import JobLastSeen, QueueJobs, QueueSurvey, Resolution
 from sturdis.errors import DataError
 from sturdis.model import replies as infos
 from sturdis.model.aof import guard
@@ -78,8 +78,8 @@ def _key_counts(link: Link) -> dict[int, int]:
 
 def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
     """Read the queues of the selected database, pipelining each query over all of them."""
-    split_keys = (jobs.split(key) for keys in client.steps(link) for key in keys)
-    bases = sorted({base for base, part in split_keys if part in jobs.PARTS})
+    split_keys = (job_states.split(key) for keys in client.steps(link) for key in keys)
+    bases = sorted({base for base, part in split_keys if part in job_states.PARTS})
     names = [queue for queue in map(at_base, bases) if queue]
     ids = dict(zip(names, queues.read_jobs(link, names), strict=True))
     snapshots = queues.look(
@@ -118,7 +118,9 @@ def _orphan_states(
         for queue, ids in ids_by_queue.items()
         for job in sorted(ids.hashes.difference(*ids.states.values()))
     ]
-    hashes = ask(link, (("HMGET", queue.key(job), *jobs.HASH_FIELDS) for queue, job in orphans))
+    hashes = ask(
+        link, (("HMGET", queue.key(job), *job_states.HASH_FIELDS) for queue, job in orphans)
+    )
     dependencies = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
     priorities = (("EXISTS", queue.key("pc")) for queue, _job in orphans)
     states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
@@ -127,7 +129,7 @@ def _orphan_states(
         values = [value if isinstance(value, bytes) else None for value in array(fields)]
         if values[0] is None:  # every job has a timestamp, so this is another hash
             continue
-        states[queue][job] = jobs.state_by_hash(
+        states[queue][job] = job_states.state_by_hash(
             values, waits=waits == 1, has_priorities=has_priorities == 1
         )
     return states

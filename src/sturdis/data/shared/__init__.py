@@ -1,0 +1,1 @@
+"""What `restore` shares with `copy`, `migrate` and `repair`, so that none imports another."""
