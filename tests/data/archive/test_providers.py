@@ -42,7 +42,7 @@ class StandInHandler(BaseHTTPRequestHandler):
     def log_message(self, *_words):
         pass
 
-    def reply(self):  # noqa: PLR0911  one for each kind of request
+    def reply(self):
         provider, objects = self.server.provider, self.server.objects
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if "WebIdentityToken=of-the-pod" in self.path + body.decode(errors="replace"):

@@ -83,7 +83,7 @@ def cost_lines(estimate: "Estimate", of_each_job: int = 0) -> Iterator[str]:
     yield f"         and then {requests.busy:,} requests, of which {uploads.busy:,} are uploads"
 
 
-def _sentence(notice: Notice) -> str:  # noqa: C901, PLR0911, PLR0912  one for each notice
+def _sentence(notice: Notice) -> str:
     match notice:
         case notices.Unguarded(store=store):
             return (

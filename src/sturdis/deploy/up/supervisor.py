@@ -325,7 +325,7 @@ def step(state: RunState, event: Event) -> Step:
             return _of_living_server(state, event)
 
 
-def _of_living_server(state: RunState, event: OfServer) -> Step:  # noqa: PLR0911  one per event
+def _of_living_server(state: RunState, event: OfServer) -> Step:
     match event, state.phase:
         case Replied(text=text), RunPhase.STARTING if liveness.ready(text):
             return _serve(state, text)

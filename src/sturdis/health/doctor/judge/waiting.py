@@ -26,7 +26,7 @@ LONG_SECONDS = 600
 a problem; until then it is a note."""
 
 
-def explain(  # noqa: PLR0911  one for each reason
+def explain(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Return why nobody takes the jobs of a queue.
