@@ -22,7 +22,7 @@ def told(pattern, step=60.0, *, has_store=False):
 
     r: a replica is connected; a: an archiver is; .: none of these.
     """
-    memory, tracked, news = visibility.Sight(), {}, {}
+    memory, tracked, news = visibility.Visibility(), {}, {}
     for number, sign in enumerate(pattern, 1):
         port = {"r": 6380, "a": 0}.get(sign)
         info = {"role": "master", "connected_slaves": str(int(port is not None))}

@@ -1,6 +1,5 @@
 """Restarts a server and checks that its data survives; says when a restart is not safe."""
 
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -8,6 +7,7 @@ from uuid import uuid4
 
 from msgspec import Struct
 
+from sturdis.access.local import clock
 from sturdis.access.redis import client, rewrite
 from sturdis.access.redis.client import REPLY_SECONDS, Link
 from sturdis.errors import AccessError, TargetError
@@ -105,7 +105,7 @@ def restart_server(
     while not _is_replaced(address, old_id):
         if time.monotonic() - ended > seconds:
             return Refused(f"the server did not come back within {seconds:.0f} s")
-        threading.Event().wait(RETRY_SECONDS)
+        clock.sleep(RETRY_SECONDS)
     downtime = (time.monotonic() - ended) * 1000
     return Restarted(marker, written, _take_marker(address, marker), downtime)
 

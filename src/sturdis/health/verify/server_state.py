@@ -1,7 +1,6 @@
 """Detects two states that INFO does not show, without writing: a pause, and sentinels."""
 
-import threading
-
+from sturdis.access.local import clock
 from sturdis.access.redis.client import LINK_SECONDS, Link
 from sturdis.errors import TargetError
 from sturdis.health.verify.own_keys import PREFIX
@@ -27,7 +26,7 @@ def are_writes_paused(connection: Link) -> bool:
             client = probe.receive()
             if not isinstance(client, int) or not _is_blocked(connection, client):
                 return False
-            threading.Event().wait(PAUSE_SECONDS)
+            clock.sleep(PAUSE_SECONDS)
             return _is_blocked(connection, client)
     except TargetError:  # no room for a second connection
         return False

@@ -13,7 +13,7 @@ from sturdis.health.watch.digest import Digest
 from sturdis.health.watch.judge.counters import Rises
 from sturdis.health.watch.judge.events import Baseline
 from sturdis.health.watch.judge.tracking import Tracked
-from sturdis.health.watch.judge.visibility import Sight
+from sturdis.health.watch.judge.visibility import Visibility
 from sturdis.health.watch.notices import Notice
 from sturdis.model import formats
 from sturdis.model.target import UpServer
@@ -32,7 +32,7 @@ class State(Struct):
     """The most recently notified events, used to limit repeats."""
     outbox: dict[str, list[Notice]] = {}
     """The undelivered notices of each destination, by the hash of its URL."""
-    sight: Sight = Sight()
+    sight: Visibility = Visibility()
     withheld: list[Notice] | None = None
     """The notices held back by the current silence; None outside a silence."""
     incidents: dict[str, dict[str, str]] = {}

@@ -11,8 +11,8 @@ from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, losses, retention
 from sturdis.data.archive.exports.ledger import accidents, lag
-from sturdis.data.archive.exports.ledger.filing import Findings
 from sturdis.data.archive.exports.ledger.lag import Coverage
+from sturdis.data.archive.exports.ledger.recording import Findings
 from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
 from sturdis.data.archive.faults import Fault
 from sturdis.data.archive.stores.folder_store import FolderStore

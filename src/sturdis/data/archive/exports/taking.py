@@ -22,7 +22,7 @@ from sturdis.data.archive.exports import changes, live, losses, retention, stora
 from sturdis.data.archive.exports.changes import Baseline, Changes, Sighting
 from sturdis.data.archive.exports.journal.recorder import Recorder
 from sturdis.data.archive.exports.ledger import accidents
-from sturdis.data.archive.exports.ledger.filing import Findings, Later
+from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
 from sturdis.data.archive.exports.live import Paired, Pulse
 from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
 from sturdis.data.archive.layout import EXPORTS_MARKER
@@ -87,7 +87,7 @@ def take(
             full_ms = base.begin(began, counters.run_ids)
             sightings, commands = _export(link, server.name, path, base, checkpoint)
             states = {sighting.state.name: sighting.state for sighting in sightings.values()}
-            later = Later(began, max(began, clock.now_ms()), states, counters, previous_ms)
+            later = LaterState(began, max(began, clock.now_ms()), states, counters, previous_ms)
             lost = _compare(store, previous, later, path, paired, journal=journal, check=checkpoint)
         size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
         base.keep(path, sightings)
@@ -140,7 +140,7 @@ def _begin(
 def _compare(
     store: Store,
     previous: Record | None,
-    later: Later,
+    later: LaterState,
     path: Path,
     paired: Paired,
     *,

@@ -16,7 +16,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger import accidents
-from sturdis.data.archive.exports.ledger.filing import Findings, Later
+from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
 from sturdis.data.archive.exports.records import (
     ACCEPTED,
     Listing,
@@ -274,7 +274,9 @@ class Chooser:
             for after, before in pairwise(storage.newest_first(self._store, times)):
                 states = {state.name: state for state in after.queues}
                 end_ms = after.time_ms + after.took_ms
-                later = Later(after.time_ms, end_ms, states, after.counters, before.time_ms, db)
+                later = LaterState(
+                    after.time_ms, end_ms, states, after.counters, before.time_ms, db
+                )
                 chosen = self._matching(before)
                 if before.time_ms in known or all(
                     accidents.is_unchanged(state, later) for state in chosen

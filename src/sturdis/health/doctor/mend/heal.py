@@ -1,12 +1,12 @@
 """`doctor --heal`: make a server accept writes again after a failed fsync."""
 
 import re
-import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
+from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import Link
@@ -269,7 +269,7 @@ class HealTarget:
                     return ""
                 if time.monotonic() > deadline:
                     return f"{unwritten} bytes could not be written, though it retries each second"
-                threading.Event().wait(POLL_SECONDS)
+                clock.sleep(POLL_SECONDS)
 
     def lasts(self) -> bool:
         """Write and delete a key, and return whether writes still work after the next fsync."""
@@ -281,7 +281,7 @@ class HealTarget:
             while time.monotonic() < deadline:
                 if isinstance(link.call("DEL", key), ErrorReply):
                     return False
-                threading.Event().wait(POLL_SECONDS)
+                clock.sleep(POLL_SECONDS)
         return True
 
     def rewrite(self) -> str:
@@ -318,7 +318,7 @@ class HealTarget:
                 return ""
             if time.monotonic() > deadline:
                 return reply.text
-            threading.Event().wait(POLL_SECONDS)
+            clock.sleep(POLL_SECONDS)
 
     def _await_rewrite(self, link: Link, deadline: float) -> str:
         for _info in redis_rewrite.under_way(lambda: self._info(link)):
@@ -333,7 +333,7 @@ class HealTarget:
         """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while self.refusing().state is WriteState.MISCONF and time.monotonic() < deadline:
-            threading.Event().wait(POLL_SECONDS)
+            clock.sleep(POLL_SECONDS)
 
     def _info(self, link: Link) -> dict[str, str]:
         return replies.parse(text(self._allowed(link.call("INFO"))))

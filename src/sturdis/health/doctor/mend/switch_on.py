@@ -3,13 +3,12 @@
 import errno
 import re
 import shutil
-import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis.access.local import files, machine, signals
+from sturdis.access.local import clock, files, machine, signals
 from sturdis.access.local.survey import free_copy
 from sturdis.access.redis import client, rewrite
 from sturdis.access.redis.client import Link
@@ -171,7 +170,7 @@ class _Server:
     def _await_save(self, link: Link) -> dict[str, str]:
         busy = {("rdb_bgsave_in_progress", "1"), ("aof_rewrite_in_progress", "1")}
         while busy & (info := self._info(link)).items():
-            threading.Event().wait(rewrite.POLL_SECONDS)
+            clock.sleep(rewrite.POLL_SECONDS)
         return info
 
     def turn_on(self) -> None:

@@ -5,7 +5,6 @@ up to the size that it had, and its last one may end in the middle of a write.
 """
 
 import os
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from sturdis.access.local import aof_guard, data_folder, files
+from sturdis.access.local import aof_guard, clock, data_folder, files
 from sturdis.access.local.data_folder import AOF_FOLDER, is_of_the_system
 from sturdis.access.local.survey import survey
 from sturdis.errors import DataError
@@ -197,7 +196,7 @@ def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) 
         path = parts / os.fsdecode(entry.name)
         scan = _scan(path, reading)
         if is_live and is_last and scan is not None and scan.tail is Tail.CORRUPT:
-            threading.Event().wait(AGAIN_SECONDS)
+            clock.sleep(AGAIN_SECONDS)
             again = _scan(path, reading)
             if again is None or again.safe_end > scan.safe_end:
                 continue  # it was a write under way, of a value that looks like commands

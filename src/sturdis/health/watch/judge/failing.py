@@ -10,7 +10,7 @@ from sturdis.health.doctor.judge import expected, outcomes
 from sturdis.health.doctor.judge.advice import possible
 from sturdis.health.doctor.judge.outcomes import DAY, HOUR, STALLED
 from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, Case
+from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.judge.resolution import name_filters
 from sturdis.health.watch.notices import FAILING
 from sturdis.health.watch.stats.failure_baseline import LONG_STREAK, STREAK, Failing, Runs
@@ -44,51 +44,53 @@ Subjects = dict[str, tuple[str, Runs]]
 """The failing schedulers and job names by their description, each with its job name."""
 
 
-def judge(case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return the finding if jobs fail. Doctor's findings on failures explain it, or are unusual."""
-    _begin_incidents(case)
-    _drop_incidents(case)
+    _begin_incidents(context)
+    _drop_incidents(context)
     from_doctor = [finding for finding in from_doctor if finding.id != "jobs.failed"]
-    finding = _crashing(case) or _counted(case, from_doctor) or _uncounted(case, from_doctor)
-    for runs in case.record.all_runs():
+    finding = (
+        _crashing(context) or _counted(context, from_doctor) or _uncounted(context, from_doctor)
+    )
+    for runs in context.record.all_runs():
         if runs.failing and runs.failing.is_over:
             runs.excuse()
     if finding is None:  # the digest has its own count of failed jobs
-        case.unusual += (cause for cause in from_doctor if cause.id != "jobs.failing")
-    return finding or _any_failure(case)
+        context.unusual += (cause for cause in from_doctor if cause.id != "jobs.failing")
+    return finding or _any_failure(context)
 
 
-def _begin_incidents(case: Case) -> None:
+def _begin_incidents(context: QueueContext) -> None:
     """Begin the incidents that only a round can see."""
-    record = case.record
+    record = context.record
     for schedule in record.schedules.values():
         runs = schedule.runs
         if runs and runs.failed_in_a_row and not schedule.is_gone:
             is_rare = schedule.next_run - runs.last_run >= RARE_SECONDS
             if is_rare and len(record.kin_of(schedule)) < MANY_SCHEDULERS:
                 runs.begin_failing()
-    notified = case.notified.get(FAILING)
-    if case.queue.expected.tells_any_failure and notified and notified.id != "jobs.failed":
-        for name in case.activity.failed_names.keys() & record.names.keys():
+    notified = context.notified.get(FAILING)
+    if context.queue.expected.tells_any_failure and notified and notified.id != "jobs.failed":
+        for name in context.activity.failed_names.keys() & record.names.keys():
             record.names[name].begin_failing()  # an open incident must not hide it
     for runs in record.all_runs():
-        runs.check_streak(case.now, late_seconds(case.every))
+        runs.check_streak(context.now, late_seconds(context.every))
 
 
-def _drop_incidents(case: Case) -> None:
+def _drop_incidents(context: QueueContext) -> None:
     """Drop the incidents that are over and need no message, or that have lapsed."""
-    for runs in case.record.all_runs():
+    for runs in context.record.all_runs():
         if (failing := runs.failing) is None:
             continue
         if failing.is_over:
             # What began and ended between two rounds is still told, unless it is small or old.
             is_small = failing.failed - failing.retried < LONG_STREAK
-            is_old = (runs.last_failed or 0) < case.record.watched_since
-            if is_small or is_old or FAILING in case.notified:
+            is_old = (runs.last_failed or 0) < context.record.watched_since
+            if is_small or is_old or FAILING in context.notified:
                 runs.excuse()
-        elif case.now - (failing.since if failing.completed_between else runs.last_run) > LAPSE:
+        elif context.now - (failing.since if failing.completed_between else runs.last_run) > LAPSE:
             runs.excuse()
-            case.lapsed.add(FAILING)
+            context.lapsed.add(FAILING)
             if failing.completed_between:
                 runs.learn(failing)
 
@@ -106,9 +108,9 @@ def _subjects(record: Record) -> Subjects:
     return dict(sorted(subjects.items(), key=lambda item: -item[1][1].failed_lately))
 
 
-def _counted(case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return one finding for all windows of the queue that have become an incident."""
-    record, total = case.record, case.record.total
+    record, total = context.record, context.record.total
     subjects = _subjects(record)
     if not (subjects or total.failing):
         return None
@@ -120,7 +122,7 @@ def _counted(case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     is_total = is_total and not (is_one_scheduler and most >= MOST * streak)
     if is_total:
         total.begin_failing()
-    was_wide = FAILING in case.notified and ALL_JOBS in case.notified[FAILING].subjects
+    was_wide = FAILING in context.notified and ALL_JOBS in context.notified[FAILING].subjects
     if total.failing and (is_total or was_wide or most < MOST * total.failed_lately):
         # The names that fail along with the whole queue are not news of their own.
         for runs in record.all_runs()[1:] if is_total else record.names.values():
@@ -129,19 +131,21 @@ def _counted(case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     else:  # nor are the failures of a name a second incident of the queue
         total.failing = None
         total.forget_pending()
-    case.certain.add(FAILING)
-    return _explained(_worded(case, subjects, is_total=is_total), case, from_doctor)
+    context.certain.add(FAILING)
+    return _explained(_worded(context, subjects, is_total=is_total), context, from_doctor)
 
 
-def _worded(case: Case, subjects: Subjects, *, is_total: bool) -> Diagnosis:
+def _worded(context: QueueContext, subjects: Subjects, *, is_total: bool) -> Diagnosis:
     since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
     names = sorted({name for name, _runs in subjects.values()})
     if any("*" in name or name.endswith("…") for name in names):
         names = []  # `--name` cannot select them
-    advice = (expected.failure_advice(case.queue, case.commands, *by) for by in name_filters(names))
+    advice = (
+        expected.failure_advice(context.queue, context.commands, *by) for by in name_filters(names)
+    )
     evidence = [f"{subject}: {_counts(runs)}" for subject, (_name, runs) in subjects.items()]
     if ALL_JOBS in subjects:
-        named = case.record.names.items()
+        named = context.record.names.items()
         hit = [printable(name) for name, runs in named if name and (runs.last_failed or 0) >= since]
         evidence[0] += f"; their names: {listed(hit, MAX_NAMES_SHOWN)}" if hit else ""
     what = "jobs have begun to fail" if ALL_JOBS in subjects else "the jobs of some names fail"
@@ -151,7 +155,7 @@ def _worded(case: Case, subjects: Subjects, *, is_total: bool) -> Diagnosis:
         "jobs.failing" if is_total else "jobs.name_failing",
         Severity.CRITICAL if is_total else Severity.SERIOUS,
         "every job fails" if is_total else what,
-        f"{case.queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
+        f"{context.queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
         "They have used up their attempts, and are not processed again by themselves.",
         "\n".join(dict.fromkeys(advice)),
         since=since,
@@ -174,10 +178,14 @@ def _counts(runs: Runs) -> str:
     return f"{text}, then {newer} completed" if failing.is_over else text
 
 
-def _explained(finding: Diagnosis, case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis:
+def _explained(
+    finding: Diagnosis, context: QueueContext, from_doctor: Sequence[Diagnosis]
+) -> Diagnosis:
     """Add the most frequent error of the incident, and doctor's cause if the library raised it."""
-    seconds = case.now - (finding.since or 0) + 1
-    failures = [failure for failure in outcomes.failures_of(case.queue) if failure.age <= seconds]
+    seconds = context.now - (finding.since or 0) + 1
+    failures = [
+        failure for failure in outcomes.failures_of(context.queue) if failure.age <= seconds
+    ]
     if not failures:
         return finding
     error = grouped(failures)[0].reason
@@ -190,61 +198,65 @@ def _explained(finding: Diagnosis, case: Case, from_doctor: Sequence[Diagnosis])
     return finding
 
 
-def _uncounted(case: Case, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return doctor's finding if counts cannot show it: they have a gap, or jobs run in vain."""
-    record, notified = case.record, case.notified.get(FAILING)
+    record, notified = context.record, context.notified.get(FAILING)
     for finding in from_doctor:
-        if finding.id == "jobs.stalling" and record.keeps_stalling(case.now):
+        if finding.id == "jobs.stalling" and record.keeps_stalling(context.now):
             return replace(finding, severity=Severity.SERIOUS, subjects=(ALL_JOBS,))
         if finding.severity is Severity.MINOR:
             continue
-        if finding.id in PUT_BACK and record.is_fruitless(case.now, case.every):
-            jobs = case.activity.retrying or case.queue.after.counts.get("delayed", 0)
+        if finding.id in PUT_BACK and record.is_fruitless(context.now, context.every):
+            jobs = context.activity.retrying or context.queue.after.counts.get("delayed", 0)
             if jobs >= STREAK or finding.id != "jobs.retrying":
                 return replace(finding, severity=Severity.CRITICAL, subjects=(ALL_JOBS,))
         goes_on = notified and notified.id == finding.id and record.total.failed_in_a_row
-        if goes_on or not case.activity.is_complete:
+        if goes_on or not context.activity.is_complete:
             return finding
     return None
 
 
-def _any_failure(case: Case) -> Diagnosis | None:
+def _any_failure(context: QueueContext) -> Diagnosis | None:
     """Return the finding of `failures=none`, which holds until a later job completes."""
-    total, recent, notified = case.record.total, case.activity.recent, case.notified.get(FAILING)
+    total, recent, notified = (
+        context.record.total,
+        context.activity.recent,
+        context.notified.get(FAILING),
+    )
     last = total.last_failed or 0
-    if not case.queue.expected.tells_any_failure or last < case.record.watched_since - HOUR:
+    if not context.queue.expected.tells_any_failure or last < context.record.watched_since - HOUR:
         return None
     if recent.failed > recent.retried:
-        case.certain.add(FAILING)
+        context.certain.add(FAILING)
         jobs = recent.failed - recent.retried
-        return expected.any_failure(case.queue, jobs, case.now - last, last, case.commands)
-    if case.now - last > LAPSE:
-        case.lapsed.add(FAILING)
+        return expected.any_failure(context.queue, jobs, context.now - last, last, context.commands)
+    if context.now - last > LAPSE:
+        context.lapsed.add(FAILING)
     elif notified and notified.id == "jobs.failed" and total.failed_in_a_row:
         return notified
     return None
 
 
-def _crashing(case: Case) -> Diagnosis | None:
+def _crashing(context: QueueContext) -> Diagnosis | None:
     """Return a finding if jobs keep stalling, and their workers keep being replaced."""
-    record, workers, notified = case.record, case.workers, case.notified.get(FAILING)
-    if not record.keeps_stalling(case.now) or workers is None:
+    record, workers, notified = context.record, context.workers, context.notified.get(FAILING)
+    if not record.keeps_stalling(context.now) or workers is None:
         return None
     youngest = min((worker.age or 0 for worker in workers), default=0)
-    if youngest >= case.now - record.stalls[1] and not (notified and notified.id == CRASHING):
+    if youngest >= context.now - record.stalls[1] and not (notified and notified.id == CRASHING):
         return None
     for runs in record.all_runs():
         runs.excuse()
     causes = ("a job crashes the process", "it runs out of memory", "a health check has it killed")
     do = "read the log and the exit status of a worker that has ended; more would crash too"
-    if case.queue.failed_jobs:
-        do += f"\n{outcomes.retry_advice(case.queue, case.commands, '--reason', STALLED)}"
+    if context.queue.failed_jobs:
+        do += f"\n{outcomes.retry_advice(context.queue, context.commands, '--reason', STALLED)}"
     return Diagnosis(
         CRASHING,
         Severity.CRITICAL,
         "workers crash again and again",
-        f"{case.queue.name}: for {lasting(case.now - record.stalls[0])}, new workers have kept "
-        "ending in the middle of jobs",
+        f"{context.queue.name}: for {lasting(context.now - record.stalls[0])}, new workers have "
+        "kept ending in the middle of jobs",
         f"Their jobs stall, and fail once they exceed maxStalledCount. {possible(causes)}",
         do,
         since=record.stalls[0],

@@ -13,7 +13,7 @@ MAX_NAMES_SHOWN = 3
 
 
 @dataclass
-class Case:
+class QueueContext:
     """The rules' input for one queue. They update `record`, and add to the last three fields."""
 
     queue: QueueSamples

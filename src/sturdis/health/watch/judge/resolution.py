@@ -27,7 +27,7 @@ MAX_NAME_FILTERS = 3
 """Maximum number of per-name retry commands. With more names, one covers the whole queue."""
 
 
-class Toll(Struct, frozen=True):
+class IncidentCounts(Struct, frozen=True):
     """The outcomes of a queue's jobs since the first round that found a problem."""
 
     kept_before: int = 0
@@ -51,7 +51,9 @@ def name_filters(job_names: Collection[str]) -> list[tuple[str, ...]]:
     return [("--name", name) for name in sorted(job_names)]
 
 
-def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | None:
+def with_round(
+    toll: IncidentCounts | None, finding: Diagnosis, round_: Round
+) -> IncidentCounts | None:
     """Add a round's job outcomes to a finding's toll; None until its queue has been read."""
     queue = round_.queues.get(finding.place)
     if queue is None:
@@ -62,7 +64,7 @@ def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | N
         if finding.id in ABOUT_FAILURES:  # it took some failures to find it
             recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
         kept_before = max(0, kept - max(0, recent.failed - recent.retried))
-        toll = Toll(kept_before, job_names=frozenset(finding.job_names))
+        toll = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
         recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
     is_named = toll.job_names and finding.job_names
@@ -78,7 +80,7 @@ def with_round(toll: Toll | None, finding: Diagnosis, round_: Round) -> Toll | N
     )
 
 
-def with_remains(end: Notice, toll: Toll, round_: Round, commands: Commands) -> Notice:
+def with_remains(end: Notice, toll: IncidentCounts, round_: Round, commands: Commands) -> Notice:
     """Add to the end of a problem the failed, dropped and unfinished jobs that it leaves behind."""
     finding = end.finding
     queue = round_.queues.get(finding.place)
@@ -128,7 +130,7 @@ def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: in
     return f"{queue_task(commands, 'retry', queue, *filters, *recent)}    runs {which} again"
 
 
-def _hours_to_retry(toll: Toll, finding: Diagnosis, round_: Round) -> int:
+def _hours_to_retry(toll: IncidentCounts, finding: Diagnosis, round_: Round) -> int:
     """Return the `--since` of a retry in hours, to spare older failures; 0 retries all."""
     since, activity = finding.since or 0, round_.activity.get(finding.place)
     began_unwatched = activity is None or since <= activity.since
@@ -137,7 +139,7 @@ def _hours_to_retry(toll: Toll, finding: Diagnosis, round_: Round) -> int:
     return math.ceil((round_.at - since) / HOUR) + 1  # the message may be read an hour later
 
 
-def _dropped(toll: Toll, failed: int, kept: int) -> str:
+def _dropped(toll: IncidentCounts, failed: int, kept: int) -> str:
     if (gone := failed - max(toll.most_kept, toll.retried + kept)) > 0:
         return (
             f"At least {counted(gone, 'failed job')} {'is' if gone == 1 else 'are'} not in the "

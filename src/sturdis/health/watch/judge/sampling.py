@@ -71,7 +71,7 @@ def hints(
             yield f"late {member}"
 
 
-class Patience:
+class SamplingBackoff:
     """Exponential backoff for sampling a queue that keeps showing the same weak sign."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from sturdis.health.doctor.history import History
 from sturdis.health.watch import notices
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.judge import resolution
-from sturdis.health.watch.judge.resolution import Toll
+from sturdis.health.watch.judge.resolution import IncidentCounts
 from sturdis.health.watch.notices import Kind, Notice, is_problem, key_of, symptom_of, urgency
 from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
 from sturdis.model.commands import PLAIN, Commands
@@ -72,7 +72,7 @@ class Tracked(Struct, frozen=True):
     """Whether its queue has lost jobs since, which ends a finding without fixing it."""
     is_cured: bool = False
     """Whether a later round has observed the queue working again."""
-    toll: Toll | None = None
+    toll: IncidentCounts | None = None
     """The outcomes of its queue's jobs while it has been open."""
     has_lapsed: bool = False
     """Whether it expired with age, without being fixed."""

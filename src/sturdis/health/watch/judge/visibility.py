@@ -51,7 +51,7 @@ class Followers(Struct, frozen=True):
     missed_since: float | None = None
 
 
-class Sight(Struct, frozen=True):
+class Visibility(Struct, frozen=True):
     """What earlier rounds could read, and which replicas and archivers they found."""
 
     visible: frozenset[str] = frozenset()
@@ -62,8 +62,8 @@ class Sight(Struct, frozen=True):
 
 
 def compare(
-    before: Sight, round_: Round, commands: Commands, *, has_store: bool
-) -> tuple[Sight, list[Diagnosis], Round]:
+    before: Visibility, round_: Round, commands: Commands, *, has_store: bool
+) -> tuple[Visibility, list[Diagnosis], Round]:
     """Return the next sight, findings on what is no longer seen, and the round with their lapses.
 
     `has_store` says whether a backup store is configured, which doctor then checks itself.
@@ -91,7 +91,7 @@ def compare(
     if round_.masters:
         unseen = (*diagnoses.unseen, *diagnoses.accepted_unseen)
         visible |= SUBJECTS.keys() - {name for reason in unseen for name in reason.ids}
-    sight = Sight(visible, frozenset(finding.id for finding in findings), followers)
+    sight = Visibility(visible, frozenset(finding.id for finding in findings), followers)
     return sight, findings, replace(round_, lapsed=lapsed)
 
 

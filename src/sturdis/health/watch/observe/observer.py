@@ -81,7 +81,7 @@ class Observer(AbstractContextManager["Observer"]):
         self._feeds_of_round: dict[str, Feed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
-        self._backoff: dict[Queue, sampling.Patience] = defaultdict(sampling.Patience)
+        self._backoff: dict[Queue, sampling.SamplingBackoff] = defaultdict(sampling.SamplingBackoff)
         self._open: list[Tracked] = []
         self._round, self._last_survey, self._began = 0, -sampling.TURN_ROUNDS, 0.0
         self._has_checked_names = False

@@ -1,7 +1,22 @@
-"""Finds lost jobs: those that were added, have not finished, and are not on the server.
+"""Finds lost jobs in export mode.
 
-`accidents` runs the steps. `book` replays the journal on top of an export. `evidence` marks the
-jobs that the server still has. `sorting` groups the rest by cause, using the rules in `verdicts`,
-and `filing` stores them. `relapse` adds restored jobs that no export has seen yet. The reasons are
-in docs/decisions/archive.md#the-journal.
+The invariant: a job is lost if it was added, did not finish, was not removed by the application,
+and is not on the server. Where missed events leave that open, the job is kept with a doubt.
+
+accidents.py runs these steps:
+
+1. job_table.py loads the last export, and replays the journal on top of it.
+2. lost_again.py adds restored jobs that no export contains yet.
+3. evidence.py marks the jobs that the server still has.
+4. classify.py groups the other jobs by cause, using the rules in verdicts.py.
+5. recording.py stores each group, so that it can be restored later.
+
+The code uses the terms of the stored formats:
+
+- The journal is the log of job changes since an export.
+- A gap is a point at which events are missing. It is blind if jobs may have run during it.
+- An accident is a bulk deletion, such as a flush or a drain.
+- A mark is the note that a restore leaves on the server for each job.
+
+The design is in docs/decisions/archive.md#the-journal.
 """

@@ -2,9 +2,6 @@
 
 Every function raises `ArchiveError` if the store fails or the export is damaged, and
 `RefusedError` if the server refuses a read.
-
-An accident is a deletion of jobs, such as a flush or a drain. The journal logs job changes since an
-export, and the book is the table of jobs that results from replaying it; see book.py.
 """
 
 import time
@@ -20,13 +17,12 @@ from sturdis.access.bullmq.spill import spill
 from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger import book as books
-from sturdis.data.archive.exports.ledger import evidence, lag, relapse
-from sturdis.data.archive.exports.ledger.account import Account
-from sturdis.data.archive.exports.ledger.book import Book, NotUnchangedError
-from sturdis.data.archive.exports.ledger.filing import Findings, Later, conclude
+from sturdis.data.archive.exports.ledger import evidence, job_table, lag, lost_again
+from sturdis.data.archive.exports.ledger.job_table import JobTable, NotUnchangedError
 from sturdis.data.archive.exports.ledger.lag import Coverage, Lag
 from sturdis.data.archive.exports.ledger.lookahead import folded
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.ledger.recording import Findings, LaterState, conclude
 from sturdis.data.archive.exports.live import Paired
 from sturdis.data.archive.exports.records import DAMAGED, Progress, QueueState, Record, object_name
 from sturdis.data.archive.stores.store import Store
@@ -69,7 +65,7 @@ def since_intact_export(
 def until_export(
     store: Store,
     base: Record,
-    later: Later,
+    later: LaterState,
     lines: Iterable[QueuePart],
     server: Paired,
     *,
@@ -92,20 +88,20 @@ def until_export(
     names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
 
     def compare(unchanged: Collection[Queue]) -> Findings:
-        with _opened(base, later.only_db) as book:
+        with _opened(base, later.only_db) as table:
             for name in unchanged:
-                book.account(name).is_unchanged = True
-            if book.changed:
-                book.load(storage.lines(store, base, checkpoint))
+                table.entry(name).is_unchanged = True
+            if table.changed:
+                table.load(storage.lines(store, base, checkpoint))
             for segment in folded(segments.read(store, names)):
                 checkpoint()
-                book.replay(segment, is_early=segment.time_ms < later.time_ms)
-            changed = book.changed
+                table.replay(segment, is_early=segment.time_ms < later.time_ms)
+            changed = table.changed
             for name in changed.keys() - {*followed}:
-                _catch_up(book, changed[name], server, later.queues.get(name))
-            relapse.adopt(store, book, later.queues)
-            evidence.see_export(book, lines if changed else (), changed)
-            return conclude(book, later, server, into, followed)
+                _catch_up(table, changed[name], server, later.queues.get(name))
+            lost_again.adopt(store, table, later.queues)
+            evidence.see_export(table, lines if changed else (), changed)
+            return conclude(table, later, server, into, followed)
 
     try:
         return compare([state.name for state in base.queues if is_unchanged(state, later)])
@@ -122,63 +118,65 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
     def compare(base: Record) -> Findings:
-        with _opened(base, only_db) as book:
-            book.load(storage.lines(store, book.base))
-            is_running, coverage = _await_archiver(store, book, server)
-            states, coverage = _see_now(store, book, server, coverage)
-            followed = _await_bull(store, book, is_running=is_running)
+        with _opened(base, only_db) as table:
+            table.load(storage.lines(store, table.base))
+            is_running, coverage = _await_archiver(store, table, server)
+            states, coverage = _see_now(store, table, server, coverage)
+            followed = _await_bull(store, table, is_running=is_running)
             now_ms = clock.now_ms()
-            later = Later(now_ms, now_ms, states, live.counters(server.masters), newest.time_ms)
-            return replace(conclude(book, later, server, into, followed), coverage=coverage)
+            later = LaterState(
+                now_ms, now_ms, states, live.counters(server.masters), newest.time_ms
+            )
+            return replace(conclude(table, later, server, into, followed), coverage=coverage)
 
     return since_intact_export(store, newest, compare)
 
 
-def _await_archiver(store: Store, book: Book, server: Paired) -> tuple[bool, Coverage]:
+def _await_archiver(store: Store, table: JobTable, server: Paired) -> tuple[bool, Coverage]:
     """Replay the journal up to the server's present state. Return whether it got there."""
-    names = _replay_new(store, book)
-    compared_ms, states = clock.now_ms(), _states(book, server)
+    names = _replay_new(store, table)
+    compared_ms, states = clock.now_ms(), _states(table, server)
     last_ms = segments.time_of(max(names, default=""))
-    last_ms = last_ms or (book.base.time_ms if book.base.is_journaled else 0)
+    last_ms = last_ms or (table.base.time_ms if table.base.is_journaled else 0)
     is_running = (
         server.pairing.is_source
         and not segments.is_overdue(last_ms)
         and not segments.has_stopped(store, names)
-        and _await_journal(store, book, lambda: _has_caught_up(book, server, states))
+        and _await_journal(store, table, lambda: _has_caught_up(table, server, states))
     )
 
     def lags() -> Iterator[Lag]:
         for name, state in states.items():
-            if behind := lag.of_journal(book.accounts[name], book.base, state, compared_ms):
+            if behind := lag.of_journal(table.entries[name], table.base, state, compared_ms):
                 yield behind
 
     if is_running:  # only briefly, since Bull's counter may have risen without a message
         _await_journal(
             store,
-            book,
+            table,
             lambda: all(behind.cause != "unread" for behind in lags()),
             BULL_LAG_SECONDS,
         )
-    return is_running, Coverage(compared_ms, {*book.accounts}, [*lags()])
+    return is_running, Coverage(compared_ms, {*table.entries}, [*lags()])
 
 
 def _see_now(
-    store: Store, book: Book, server: Paired, coverage: Coverage
+    store: Store, table: JobTable, server: Paired, coverage: Coverage
 ) -> tuple[Mapping[Queue, QueueState], Coverage]:
-    """Bring a book up to date from the server. Return its queues, and the completed coverage."""
-    states, journal_step = _states(book, server), book.step
-    for name, account in book.accounts.items():
-        if not account.is_bull:
-            _catch_up(book, account, server, states.get(name))
-    relapse.adopt(store, book, states)
+    """Bring a table up to date from the server. Return its queues, and the completed coverage."""
+    states, journal_step = _states(table, server), table.step
+    for name, entry in table.entries.items():
+        if not entry.is_bull:
+            _catch_up(table, entry, server, states.get(name))
+    lost_again.adopt(store, table, states)
     lags = {behind.queue: behind for behind in coverage.lags}
-    for name, account in book.accounts.items():
+    for name, entry in table.entries.items():
         with server.select(name) as (link, queue):
-            after = evidence.see_server(book, account, link, queue)
+            after = evidence.see_server(table, entry, link, queue)
         before = states.get(name)
         # Counts race with the events of a busy queue.
         is_idle = before and after and before.progress == after.progress
-        unsaved = lag.of_jobs(book, account, journal_step, before if is_idle else None)
+        unsaved = lag.of_jobs(table, entry, journal_step, before if is_idle else None)
         if unsaved and name not in lags:
             lags[name] = unsaved
         elif unsaved and unsaved.cause == "no_data":
@@ -186,100 +184,100 @@ def _see_now(
     return states, replace(coverage, lags=[*lags.values()])
 
 
-def _await_bull(store: Store, book: Book, *, is_running: bool) -> Collection[Queue]:
+def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
     """Wait for the ends of Bull's missing jobs. Return the queues that the journal covers."""
-    seen_at, stored = time.monotonic(), len(book.segments)
+    seen_at, stored = time.monotonic(), len(table.segments)
 
     def has_bull_caught_up() -> bool:
-        is_later = len(book.segments) > stored and time.monotonic() > seen_at + BULL_LAG_SECONDS
-        is_current = is_later and book.lag_ms < 1000 * BULL_LAG_SECONDS
-        return is_current or not _lacks_bull_jobs(book)
+        is_later = len(table.segments) > stored and time.monotonic() > seen_at + BULL_LAG_SECONDS
+        is_current = is_later and table.lag_ms < 1000 * BULL_LAG_SECONDS
+        return is_current or not _lacks_bull_jobs(table)
 
-    if is_running and _await_journal(store, book, has_bull_caught_up, only_bull=True):
-        return book.accounts.keys()
-    for account in book.accounts.values():
-        if account.is_bull:
-            book.note_gap(account, "unsubscribed", clock.now_ms())
+    if is_running and _await_journal(store, table, has_bull_caught_up, only_bull=True):
+        return table.entries.keys()
+    for entry in table.entries.values():
+        if entry.is_bull:
+            table.note_gap(entry, "unsubscribed", clock.now_ms())
     return ()
 
 
-def _replay_new(store: Store, book: Book, *, only_bull: bool = False) -> list[str]:
+def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> list[str]:
     """Replay new segments, or only their blocks for Bull queues. Return the names of all."""
-    names = segments.stored_since(store, book.base.time_ms)
-    new = [name for name in names if name not in book.segments]
+    names = segments.stored_since(store, table.base.time_ms)
+    new = [name for name in names if name not in table.segments]
     for segment in folded(segments.read(store, new)):
         if only_bull:
-            bulls = {name for name, account in book.accounts.items() if account.is_bull}
+            bulls = {name for name, entry in table.entries.items() if entry.is_bull}
             blocks = [block for block in segment.blocks if block.name in bulls]
-            book.replay(replace(segment, blocks=blocks), is_early=False)
+            table.replay(replace(segment, blocks=blocks), is_early=False)
         else:
-            book.replay(segment)
+            table.replay(segment)
     return names
 
 
 def _await_journal(
     store: Store,
-    book: Book,
+    table: JobTable,
     is_enough: Callable[[], bool],
     grace: float = GRACE_SECONDS,
     *,
     only_bull: bool = False,
 ) -> bool:
-    deadline = time.monotonic() + book.base.journal_ms / 1000 + grace
+    deadline = time.monotonic() + table.base.journal_ms / 1000 + grace
     while not is_enough():
         if time.monotonic() > deadline:
             return False
         clock.sleep(POLL_SECONDS)
-        _replay_new(store, book, only_bull=only_bull)
+        _replay_new(store, table, only_bull=only_bull)
     return True
 
 
 @contextmanager
-def _opened(base: Record, only_db: int | None) -> Iterator[Book]:
-    with spill(books.SCHEMA) as database:
-        yield Book(database, base, only_db)
+def _opened(base: Record, only_db: int | None) -> Iterator[JobTable]:
+    with spill(job_table.SCHEMA) as database:
+        yield JobTable(database, base, only_db)
 
 
-def is_unchanged(state: QueueState, later: Later) -> bool:
+def is_unchanged(state: QueueState, later: LaterState) -> bool:
     """Return whether an exported queue has had no event since, and has lost no job."""
     now = later.queues.get(state.name)
     is_same = now is not None and (now.progress, now.counts) == (state.before, state.counts)
     return is_same and bool(state.before.last_event)
 
 
-def _catch_up(book: Book, account: Account, server: Paired, now: QueueState | None) -> None:
-    if account.is_bull:
-        book.note_gap(account, "unsubscribed", clock.now_ms())
+def _catch_up(table: JobTable, entry: QueueEntry, server: Paired, now: QueueState | None) -> None:
+    if entry.is_bull:
+        table.note_gap(entry, "unsubscribed", clock.now_ms())
         return
-    with server.select(account.name) as (link, queue):
-        evidence.catch_up(book, account, link, queue, now.progress if now else Progress())
+    with server.select(entry.name) as (link, queue):
+        evidence.catch_up(table, entry, link, queue, now.progress if now else Progress())
 
 
-def _states(book: Book, server: Paired) -> dict[Queue, QueueState]:
+def _states(table: JobTable, server: Paired) -> dict[Queue, QueueState]:
     states = {}
-    for name in book.accounts:
+    for name in table.entries:
         with server.select(name) as (link, queue):
             for state in live.states(link, [queue], server.masters.name_of(queue)).values():
                 states[name] = replace(state, db=name.db or 0)
     return states
 
 
-def _has_caught_up(book: Book, server: Paired, states: Mapping[Queue, QueueState]) -> bool:
+def _has_caught_up(table: JobTable, server: Paired, states: Mapping[Queue, QueueState]) -> bool:
     """Return whether the journal has reached these queue states, and has recorded every gap."""
-    for name, account in book.accounts.items():
-        if name not in states and account.exported is None:  # the journal has just found it
+    for name, entry in table.entries.items():
+        if name not in states and entry.exported is None:  # the journal has just found it
             continue
         last = states[name].progress.last_event if name in states else ""
         is_unannounced = last and not states[name].progress.first_event  # no read is due for it
-        if account.cursor == last or is_unannounced:
+        if entry.cursor == last or is_unannounced:
             continue
-        if order(account.cursor) < order(last):
+        if order(entry.cursor) < order(last):
             return False
         with server.select(name) as (link, queue):
-            if not events.holds(link, queue, account.cursor):
+            if not events.holds(link, queue, entry.cursor):
                 return False
     return True
 
 
-def _lacks_bull_jobs(book: Book) -> bool:
-    return any(book.has_absent(account) for account in book.accounts.values() if account.is_bull)
+def _lacks_bull_jobs(table: JobTable) -> bool:
+    return any(table.has_absent(entry) for entry in table.entries.values() if entry.is_bull)

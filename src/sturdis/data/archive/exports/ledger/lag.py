@@ -1,16 +1,12 @@
-"""Measures what an accident would take now, by comparing the stored journal with the server.
-
-The book is the table of jobs that the backup knows, and an account is one queue's part of it; see
-book.py. A gap is a stretch of missed events.
-"""
+"""Measures what an accident would take now, by comparing the stored journal with the server."""
 
 from collections.abc import Collection, Sequence
 from typing import Literal
 
 from msgspec import Struct
 
-from sturdis.data.archive.exports.ledger.account import Account
-from sturdis.data.archive.exports.ledger.book import OVER, Book
+from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import QueueState, Record
 from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import Queue, unfinished
@@ -52,42 +48,42 @@ class Coverage(Struct, frozen=True):
         return min((self.compared_ms, *(lag.since_ms for lag in self.lags)))
 
 
-def of_journal(account: Account, base: Record, server: QueueState, time_ms: int) -> Lag | None:
+def of_journal(entry: QueueEntry, base: Record, server: QueueState, time_ms: int) -> Lag | None:
     """Return how far a queue's journal is behind the state that the server had at a time."""
-    progress, read_ms = server.progress, account.read_ms or base.time_ms
-    has_events = bool(progress.first_event) or account.is_bull
-    if account.is_bull:  # it keeps no events, but counts every job that is added
-        is_behind = progress.last_id != account.newest_id and read_ms < time_ms
+    progress, read_ms = server.progress, entry.read_ms or base.time_ms
+    has_events = bool(progress.first_event) or entry.is_bull
+    if entry.is_bull:  # it keeps no events, but counts every job that is added
+        is_behind = progress.last_id != entry.newest_id and read_ms < time_ms
     else:
-        is_behind = order(account.cursor) < order(progress.last_event)
-    has_gap = any(gap.is_blind for gap in account.gaps)
+        is_behind = order(entry.cursor) < order(progress.last_event)
+    has_gap = any(gap.is_blind for gap in entry.gaps)
     if not (is_behind or has_gap):
         return None
     if not has_events:
-        return Lag(account.name, base.time_ms, "no_events")
+        return Lag(entry.name, base.time_ms, "no_events")
     # Bull's counter also rises for a duplicate, which nothing announces.
-    is_late = is_behind and base.is_journaled and not account.is_bull
+    is_late = is_behind and base.is_journaled and not entry.is_bull
     if has_gap:
-        return Lag(account.name, base.time_ms, "gap", is_late)
-    return Lag(account.name, read_ms, "unread", is_late)
+        return Lag(entry.name, base.time_ms, "gap", is_late)
+    return Lag(entry.name, read_ms, "unread", is_late)
 
 
-def of_jobs(book: Book, account: Account, step: int, idle: QueueState | None) -> Lag | None:
+def of_jobs(table: JobTable, entry: QueueEntry, step: int, idle: QueueState | None) -> Lag | None:
     """Return a lag if the server has unfinished jobs whose data the store lacks.
 
     Args:
-        book: Has caught up with the server's events.
-        account: The queue.
-        step: The book's step at the end of the stored journal.
+        table: Has caught up with the server's events.
+        entry: The queue.
+        step: The table's step at the end of the stored journal.
         idle: The queue's state, if it has not changed during the comparison.
     """
     is_open = f"NOT is_removed AND state NOT IN {OVER}"
     has_no_data = f"{is_open} AND line IS NULL AND presence = 'present' AND step <= ? LIMIT 1"
-    if book.select(account, "1", has_no_data, step).fetchone():
-        return Lag(account.name, book.base.time_ms, "no_data")
-    (in_book,) = book.select(account, "count(*)", is_open).fetchone()
-    if idle and unfinished(idle.counts) > in_book:
-        return Lag(account.name, book.base.time_ms, "unannounced")
+    if table.select(entry, "1", has_no_data, step).fetchone():
+        return Lag(entry.name, table.base.time_ms, "no_data")
+    (in_table,) = table.select(entry, "count(*)", is_open).fetchone()
+    if idle and unfinished(idle.counts) > in_table:
+        return Lag(entry.name, table.base.time_ms, "unannounced")
     return None
 
 

@@ -1,8 +1,4 @@
-"""Groups the jobs that are missing from the server by the accident that took them.
-
-An accident is a deletion such as a flush or a drain. The book is the table of jobs that the backup
-knows, and an account is one queue's part of it; see book.py. A gap is a stretch of missed events.
-"""
+"""Groups the jobs that are missing from the server by the accident that took them."""
 
 import json
 from collections import Counter, defaultdict
@@ -14,8 +10,8 @@ from typing import NamedTuple
 from sturdis.access.bullmq.export_format import ORPHANED, Doubt, JobLine
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.data.archive.exports.ledger import verdicts
-from sturdis.data.archive.exports.ledger.account import Account
-from sturdis.data.archive.exports.ledger.book import OVER, SUPERSEDED, Book
+from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import Absence, Cause, Gap, Kind, Silence
 from sturdis.data.archive.exports.records import Progress
 from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
@@ -24,7 +20,7 @@ TEMPORARY_MS = 600_000
 """The age up to which a queue may be a temporary one."""
 
 
-class Context(NamedTuple):
+class ServerEvidence(NamedTuple):
     """Facts about the server that help to classify a queue's missing jobs."""
 
     now_ms: int
@@ -37,11 +33,11 @@ class Context(NamedTuple):
 
 
 @dataclass
-class Share:
+class MissingJobs:
     """The jobs that one accident took from one queue."""
 
     doubts: dict[int, Doubt] = field(default_factory=dict)
-    """For each job's serial number in the book, the reason to doubt that it needs a restore."""
+    """For each job's serial number in the table, the reason to doubt that it needs a restore."""
     lost: int = 0
     """Unfinished jobs that did not run, or that the accident certainly took."""
     restored: int = 0
@@ -56,7 +52,7 @@ class Share:
     """Further lost jobs, whose content was never read."""
     noticed_ms: int = 0
 
-    def merge(self, other: "Share") -> None:
+    def merge(self, other: "MissingJobs") -> None:
         """Add the jobs of another share."""
         self.doubts |= other.doubts
         self.lost += other.lost
@@ -79,17 +75,19 @@ class _Row(NamedTuple):
     mark: str
 
 
-def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Share]:
+def missing_jobs(
+    table: JobTable, entry: QueueEntry, context: ServerEvidence
+) -> Mapping[Kind, MissingJobs]:
     """Return the jobs of a queue that are gone without having completed, by accident."""
-    by_cause: dict[Cause, Share] = defaultdict(Share)
-    finished_gone, youngest = account.passed, 0
-    worked_off = _worked_off(book, account, context) if context.reset == "obliterate" else set()
-    for row in _absent(book, account):
-        accident = verdicts.accident_after(row.step, account.gaps)
-        job = book.job(account, row.serial) if row.state != "completed" or not row.step else None
+    by_cause: dict[Cause, MissingJobs] = defaultdict(MissingJobs)
+    finished_gone, youngest = entry.passed, 0
+    worked_off = _worked_off(table, entry, context) if context.reset == "obliterate" else set()
+    for row in _absent(table, entry):
+        accident = verdicts.accident_after(row.step, entry.gaps)
+        job = table.job(entry, row.serial) if row.state != "completed" or not row.step else None
         if row.state in FINISHED:
             finished_gone += 1
-            if job and (cause := _cause_of_finished(row, job, account)):
+            if job and (cause := _cause_of_finished(row, job, entry)):
                 by_cause[cause].doubts[row.serial] = "removed" if row.is_removed else ""
                 is_in_bulk = cause in ("reset", "rollback", "cleaned")
                 by_cause[cause].offered += is_in_bulk and row.state == "failed"
@@ -98,7 +96,7 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
             job and job.state == "delayed" and float(job.place) / DELAY_UNIT > context.now_ms
         )
         absence = Absence(row.step, is_due, row.presence == "unplaced", row.is_removed)
-        cause, may_have_run = verdicts.judge(absence, account.gaps)
+        cause, may_have_run = verdicts.judge(absence, entry.gaps)
         if row.presence == "traceless":
             cause = "traceless"
         elif row.mark and cause == "unseen":  # somebody has taken it for lost, and restored it
@@ -112,36 +110,34 @@ def shares(book: Book, account: Account, context: Context) -> Mapping[Kind, Shar
             share.doubts[row.serial] = "vanished"
             share.offered += 1
         else:
-            _add_unfinished(share, row, job, account, cause, may_have_run=may_have_run)
+            _add_unfinished(share, row, job, entry, cause, may_have_run=may_have_run)
             youngest = max(youngest, row.serial) if cause == "silent" else youngest
-    return _by_kind(
-        book, account, context, by_cause, finished_gone=finished_gone, youngest=youngest
-    )
+    return _by_kind(table, entry, context, by_cause, finished_gone=finished_gone, youngest=youngest)
 
 
-def _worked_off(book: Book, account: Account, context: Context) -> set[Gap]:
+def _worked_off(table: JobTable, entry: QueueEntry, context: ServerEvidence) -> set[Gap]:
     """Return the deletions of a queue before which all its jobs may have ended unseen."""
     deletions, since = set(), -1
     condition = f"NOT is_removed AND state NOT IN {OVER} AND step BETWEEN ? AND ? GROUP BY state"
-    for gap in (gap for gap in account.gaps if gap.took_jobs and not account.is_bull):
-        unfinished = dict(book.select(account, "state, count(*)", condition, since, gap.step))
+    for gap in (gap for gap in entry.gaps if gap.took_jobs and not entry.is_bull):
+        unfinished = dict(table.select(entry, "state, count(*)", condition, since, gap.step))
         # The server's count includes retries in all queues, so it must not excuse a lasting one.
-        is_new = since > 0 or gap.time_ms - account.created_ms < TEMPORARY_MS
+        is_new = since > 0 or gap.time_ms - entry.created_ms < TEMPORARY_MS
         if verdicts.may_have_finished(unfinished, gap, (context.removals or 0) if is_new else 0):
             deletions.add(gap)
         since = gap.step
     return deletions
 
 
-def _absent(book: Book, account: Account) -> Iterator[_Row]:
+def _absent(table: JobTable, entry: QueueEntry) -> Iterator[_Row]:
     """Yield the jobs that are in no state on the server, and the unfinished restored ones."""
     is_restored = f"mark != '' AND state NOT IN {FINISHED}"
     is_job = f"is_early AND state NOT IN {(ORPHANED, SUPERSEDED)}"
     condition = f"{is_job} AND (presence != 'present' OR {is_restored})"
-    return map(_Row._make, book.select(account, ", ".join(_Row._fields), condition))
+    return map(_Row._make, table.select(entry, ", ".join(_Row._fields), condition))
 
 
-def _cause_of_finished(row: _Row, job: JobLine, account: Account) -> Cause | None:
+def _cause_of_finished(row: _Row, job: JobLine, entry: QueueEntry) -> Cause | None:
     """Return why a finished job is gone; None if the queue's retention removed it."""
     if row.is_removed:
         return "removed"
@@ -150,20 +146,26 @@ def _cause_of_finished(row: _Row, job: JobLine, account: Account) -> Cause | Non
     with suppress(ValueError, AttributeError):
         if row.step and json.loads(job.fields.get("opts", "{}")).get("removeOnFail") is True:
             return None
-    if accident := verdicts.accident_after(row.step, account.gaps):
+    if accident := verdicts.accident_after(row.step, entry.gaps):
         return "reset" if accident.kind == "reset" else "rollback"
-    if account.cleaned:
+    if entry.cleaned:
         return "cleaned"
-    return "unseen" if any(gap.step > row.step for gap in account.gaps) else None
+    return "unseen" if any(gap.step > row.step for gap in entry.gaps) else None
 
 
 def _add_unfinished(
-    share: Share, row: _Row, job: JobLine, account: Account, cause: Cause, *, may_have_run: bool
+    share: MissingJobs,
+    row: _Row,
+    job: JobLine,
+    entry: QueueEntry,
+    cause: Cause,
+    *,
+    may_have_run: bool,
 ) -> None:
     took_queue = cause in ("reset", "rollback")
-    has_successor = row.scheduler in account.present_schedulers
+    has_successor = row.scheduler in entry.present_schedulers
     # A scheduler's job can be replaced without an event, which only the journal then records.
-    is_followed = cause == "silent" and not (account.gaps or account.is_bull)
+    is_followed = cause == "silent" and not (entry.gaps or entry.is_bull)
     if row.scheduler and has_successor and not (took_queue or is_followed or cause == "unplaced"):
         return
     is_reused = row.is_displaced and not row.scheduler and not has_generated_id(job)
@@ -174,32 +176,32 @@ def _add_unfinished(
     else:
         share.doubts[row.serial] = "may_have_run" if may_have_run else ""
         # So its absence alone is no loss.
-        is_lost = not has_successor if took_queue else account.has_evictions
+        is_lost = not has_successor if took_queue else entry.has_evictions
         if cause != "unseen" and (is_lost or not row.scheduler):
             share.lost += 1
             share.delayed += job.state == "delayed"
             share.parents += job.state == "waiting-children"
             is_back = row.presence == "present" or row.mark == "replaced"
-            was_unseen = any(gap.is_blind for gap in account.gaps if not gap.took_jobs)
-            share.restored += is_back or bool(row.mark and (was_unseen or account.is_bull))
+            was_unseen = any(gap.is_blind for gap in entry.gaps if not gap.took_jobs)
+            share.restored += is_back or bool(row.mark and (was_unseen or entry.is_bull))
 
 
 def _by_kind(
-    book: Book,
-    account: Account,
-    context: Context,
-    by_cause: Mapping[Cause, Share],
+    table: JobTable,
+    entry: QueueEntry,
+    context: ServerEvidence,
+    by_cause: Mapping[Cause, MissingJobs],
     *,
     finished_gone: int,
     youngest: int,
-) -> Mapping[Kind, Share]:
+) -> Mapping[Kind, MissingJobs]:
     kinds: dict[Cause, Kind] = {
         "reset": context.reset, "rollback": "rollback", "unplaced": "del", "cleaned": "clean",
         "removed": "remove", "unseen": "", "silent": "", "traceless": "",
     }  # fmt: skip
-    silent, unseen = by_cause.get("silent", Share()), by_cause.get("unseen", Share())
+    silent, unseen = by_cause.get("silent", MissingJobs()), by_cause.get("unseen", MissingJobs())
     vanished = Counter(unseen.doubts.values())["may_have_run"]
-    outnumber_events = _has_fewer_events(account, context.progress, silent.lost + vanished)
+    outnumber_events = _has_fewer_events(entry, context.progress, silent.lost + vanished)
     if silent.lost or outnumber_events:
         older = f"presence = 'present' AND mark = '' AND state NOT IN {OVER} AND serial < ?"
         states = "SELECT state FROM jobs WHERE serial = ?"
@@ -207,34 +209,36 @@ def _by_kind(
         silence = Silence(
             jobs=silent.lost + vanished * outnumber_events,
             has_older_survivor=bool(
-                book.select(account, "1", condition, youngest, youngest).fetchone()
+                table.select(entry, "1", condition, youngest, youngest).fetchone()
             ),
-            hides_removals=account.is_bull or any(gap.is_blind for gap in account.gaps),
-            cleaned=account.cleaned and account.cleaned + silent.parents,
+            hides_removals=entry.is_bull or any(gap.is_blind for gap in entry.gaps),
+            cleaned=entry.cleaned and entry.cleaned + silent.parents,
             finished_gone=finished_gone,
-            has_evictions=account.has_evictions,
+            has_evictions=entry.has_evictions,
             outnumber_events=outnumber_events,
             # `empty` leaves the hashes of delayed jobs, and deletes its lists whole.
-            may_be_clean=account.is_bull
+            may_be_clean=entry.is_bull
             and (context.removals is None or silent.lost - silent.delayed <= context.removals),
         )
         kinds["silent"] = verdicts.explain(silence)
-    if account.is_bull and by_cause.get("unplaced", Share()).lost:
+    if entry.is_bull and by_cause.get("unplaced", MissingJobs()).lost:
         kinds["unplaced"] = kinds["silent"] = "drain"  # `empty` leaves the hashes of delayed jobs
     if kinds["silent"] == "drain":  # which also takes the jobs that were due, unless they had run
         kinds["unplaced"] = kinds["unseen"] = "drain"
         unseen.lost = vanished
     # Bull's messages do not say on which side of a deletion they were published.
-    if account.is_bull and (accident := verdicts.accident_after(-1, account.gaps)):
+    if entry.is_bull and (accident := verdicts.accident_after(-1, entry.gaps)):
         kinds["silent"] = kinds["unplaced"] = kinds["unseen"] = (
             context.reset if accident.kind == "reset" else "rollback"
         )
     return _regrouped(by_cause, kinds)
 
 
-def _regrouped(by_cause: Mapping[Cause, Share], kinds: Mapping[Cause, Kind]) -> dict[Kind, Share]:
+def _regrouped(
+    by_cause: Mapping[Cause, MissingJobs], kinds: Mapping[Cause, Kind]
+) -> dict[Kind, MissingJobs]:
     """Merge the shares of the causes that turned out to be of one kind."""
-    by_kind: dict[Kind, Share] = defaultdict(Share)
+    by_kind: dict[Kind, MissingJobs] = defaultdict(MissingJobs)
     for cause, share in by_cause.items():
         if kinds[cause] in ("", "remove") and cause != "removed":
             doubt: Doubt = "removed" if kinds[cause] else "vanished"
@@ -246,9 +250,9 @@ def _regrouped(by_cause: Mapping[Cause, Share], kinds: Mapping[Cause, Kind]) -> 
     return {kind: share for kind, share in by_kind.items() if share.doubts}
 
 
-def _has_fewer_events(account: Account, now: Progress | None, gone: int) -> bool:
+def _has_fewer_events(entry: QueueEntry, now: Progress | None, gone: int) -> bool:
     """Return whether more jobs vanished in a gap than there were events since the export."""
-    before = account.exported.before.events_added if account.exported else None
-    if not account.gaps or now is None or now.events_added is None or before is None:
+    before = entry.exported.before.events_added if entry.exported else None
+    if not entry.gaps or now is None or now.events_added is None or before is None:
         return False
-    return not any(gap.took_jobs for gap in account.gaps) and gone > now.events_added - before
+    return not any(gap.took_jobs for gap in entry.gaps) and gone > now.events_added - before

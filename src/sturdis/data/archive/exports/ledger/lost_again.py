@@ -2,8 +2,6 @@
 
 A restore emits no event, and the second accident erases the restore's marks. Without this, the
 first loss would seem open, and restoring it again would repeat the jobs that have run since.
-
-An accident is a deletion of jobs. The book is the table of jobs that the backup knows; see book.py.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,8 +13,8 @@ from sturdis.access.bullmq.export_format import JobLine, QueuePart
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore_file import queue_of
 from sturdis.data.archive.exports import retention, storage
-from sturdis.data.archive.exports.ledger.account import Account
-from sturdis.data.archive.exports.ledger.book import OVER, Book
+from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import Loss, QueueState
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
@@ -24,33 +22,33 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
 
-def adopt(store: Store, book: Book, now: Mapping[Queue, QueueState]) -> None:
-    """Add the restored jobs of open losses to the book, if their queue had another accident.
+def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> None:
+    """Add the restored jobs of open losses to the table, if their queue had another accident.
 
     This comes after all events, and before the jobs that are present are marked.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    for loss in book.base.losses:
+    for loss in table.base.losses:
         for name in {*loss.queues}.difference(loss.back) if loss.noticed_ms else ():
-            account = book.changed.get(name)
-            if account is None or not _had_accident(account, now.get(name)):
+            entry = table.changed.get(name)
+            if entry is None or not _had_accident(entry, now.get(name)):
                 continue
             try:
-                if any(_is_known(book, account, line) for line in _lines(store, loss, name)):
-                    _add_to_book(book, account, _lines(store, loss, name))
-                    account.adopted.add(loss.export_ms)
+                if any(_is_known(table, entry, line) for line in _lines(store, loss, name)):
+                    _add_to_table(table, entry, _lines(store, loss, name))
+                    entry.adopted.add(loss.export_ms)
             except ArchiveError as error:
                 if error.code == "archive.store":
                     raise
                 # Its file was accepted and pruned, or `verify` reports the damage.
 
 
-def _had_accident(account: Account, now: QueueState | None) -> bool:
-    if now is None or any(gap.took_jobs for gap in account.gaps):
+def _had_accident(entry: QueueEntry, now: QueueState | None) -> bool:
+    if now is None or any(gap.took_jobs for gap in entry.gaps):
         return True
-    exported = account.exported
+    exported = entry.exported
     return exported is not None and retention.was_deleted(exported.progress, now.progress)
 
 
@@ -64,29 +62,29 @@ def _lines(store: Store, loss: Loss, name: Queue) -> Iterator[QueuePart]:
             yield line
 
 
-def _row_of(book: Book, account: Account, job: JobLine) -> tuple[int, bytes | None] | None:
-    """Find a restored job in the book by its old or new id. Return its serial and timestamp."""
+def _row_of(table: JobTable, entry: QueueEntry, job: JobLine) -> tuple[int, bytes | None] | None:
+    """Find a restored job in the table by its old or new id. Return its serial and timestamp."""
     ids = (to_bytes(job.id), to_bytes(Conflict.of(job).new_id))
     condition = "id IN (?, ?) AND (timestamp = ? OR (is_stray AND timestamp IS NULL))"
     timestamp = to_bytes(job.fields["timestamp"])
-    row = book.select(account, "serial, timestamp", condition, *ids, timestamp).fetchone()
+    row = table.select(entry, "serial, timestamp", condition, *ids, timestamp).fetchone()
     return (row[0], row[1]) if row else None
 
 
-def _is_known(book: Book, account: Account, line: QueuePart) -> bool:
-    return isinstance(line, JobLine) and _row_of(book, account, line) is not None
+def _is_known(table: JobTable, entry: QueueEntry, line: QueuePart) -> bool:
+    return isinstance(line, JobLine) and _row_of(table, entry, line) is not None
 
 
-def _add_to_book(book: Book, account: Account, lines: Iterator[QueuePart]) -> None:
+def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueuePart]) -> None:
     for saved in lines:
-        line = replace(saved, file=book.file)
+        line = replace(saved, file=table.file)
         if not isinstance(line, JobLine):
-            if account.exported is None:
-                book.load([(line, b"")])
-        elif (row := _row_of(book, account, line)) is None:
-            book.load([(line, export_format.encode(line))], is_exported=False)
+            if entry.exported is None:
+                table.load([(line, b"")])
+        elif (row := _row_of(table, entry, line)) is None:
+            table.load([(line, export_format.encode(line))], is_exported=False)
         elif row[1] is None:  # the events know it, but not its content
             changes = "id = ?, timestamp = ?, line = ?, is_parent = ?"
             identity = map(to_bytes, (line.id, line.fields["timestamp"]))
             content = (export_format.encode(line), bool(line.dependencies))
-            book.update(account, changes, "serial = ?", *identity, *content, row[0])
+            table.update(entry, changes, "serial = ?", *identity, *content, row[0])

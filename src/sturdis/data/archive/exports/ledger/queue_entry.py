@@ -1,4 +1,4 @@
-"""What the book knows about a queue as a whole; see book.py."""
+"""What the job table knows about a queue as a whole."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -13,8 +13,8 @@ from sturdis.model.bullmq.queues import Queue
 
 
 @dataclass
-class Account:
-    """Per-queue state of the book: settings, event cursor, gaps and counters."""
+class QueueEntry:
+    """Per-queue state of the table: settings, event cursor, gaps and counters."""
 
     number: int
     name: Queue
@@ -35,7 +35,7 @@ class Account:
     is_unchanged: bool = False
     """Whether the queue is unchanged since the export. Its jobs are then not loaded."""
     adopted: set[int] = field(default_factory=set)
-    """The `export_ms` of earlier losses whose restored jobs were added to the book."""
+    """The `export_ms` of earlier losses whose restored jobs were added to the table."""
     present_schedulers: set[bytes] = field(default_factory=set)
     unscheduled: set[str] = field(default_factory=set)
     has_evictions: bool = False

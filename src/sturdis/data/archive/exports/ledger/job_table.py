@@ -1,9 +1,6 @@
 """An SQLite table of the jobs in an export and those added since, with their latest states.
 
 It is on disk, so that memory does not grow with the queues.
-
-The table is called the book. It is updated from the journal, the log of job changes since the
-export. A gap is a stretch of missed events. Marks are a restore's notes of the jobs it put back.
 """
 
 import sqlite3
@@ -27,7 +24,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.access.bullmq.restore_file import queue_of
 from sturdis.data.archive.exports.journal.segments import Block, Child, Segment
 from sturdis.data.archive.exports.ledger import unread
-from sturdis.data.archive.exports.ledger.account import Account
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import Gap
 from sturdis.data.archive.exports.records import Record
 from sturdis.data.archive.losses import saved_id, scheduler_of
@@ -90,13 +87,13 @@ class _IdOwner(NamedTuple):
     state: str
 
 
-class Book:
+class JobTable:
     """The jobs of an export, updated by replaying the journal.
 
     Args:
         database: An SQLite database with `SCHEMA`.
         base: The export's record.
-        only_db: Limits the book to the queues of one database.
+        only_db: Limits the table to the queues of one database.
     """
 
     def __init__(
@@ -104,15 +101,15 @@ class Book:
     ) -> None:
         self._only_db = only_db
         self._run, self._run_many, self.base = database.execute, database.executemany, base
-        self.accounts: dict[Queue, Account] = {}
+        self.entries: dict[Queue, QueueEntry] = {}
         self.file = f"{base.time_ms:x}"
-        """The file id that a restore writes into its marks for jobs from this book."""
+        """The file id that a restore writes into its marks for jobs from this table."""
         self.step = 0
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._covers(state.name)):
-            account = self.account(state.name)
-            account.exported, account.cursor = state, state.before.last_event
-            account.newest_id = state.before.last_id
+            entry = self.entry(state.name)
+            entry.exported, entry.cursor = state, state.before.last_event
+            entry.newest_id = state.before.last_id
         self._with_open_loss = {
             name for loss in base.losses for name in loss.queues if name not in loss.back
         }
@@ -120,26 +117,24 @@ class Book:
         """How long the oldest Bull change in the last segment waited to be stored."""
 
     @property
-    def changed(self) -> dict[Queue, Account]:
-        """The accounts that have jobs in the book."""
-        return {
-            name: account for name, account in self.accounts.items() if not account.is_unchanged
-        }
+    def changed(self) -> dict[Queue, QueueEntry]:
+        """The entries that have jobs in the table."""
+        return {name: entry for name, entry in self.entries.items() if not entry.is_unchanged}
 
     def _covers(self, name: Queue) -> bool:
         return self._only_db in (None, name.db or 0)
 
-    def account(self, name: Queue) -> Account:
-        """Return a queue's account, creating it if needed."""
-        if name not in self.accounts:
-            self.accounts[name] = Account(len(self.accounts), name)
-        return self.accounts[name]
+    def entry(self, name: Queue) -> QueueEntry:
+        """Return a queue's entry, creating it if needed."""
+        if name not in self.entries:
+            self.entries[name] = QueueEntry(len(self.entries), name)
+        return self.entries[name]
 
     def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
         """Load the lines of an export, each given as a pair of decoded and raw line."""
         for line, content in lines:
             name, self.file = queue_of(line), line.file
-            if not self._covers(name) or (account := self.account(name)).is_unchanged:
+            if not self._covers(name) or (entry := self.entry(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
                 job = to_bytes(line.id)
@@ -147,22 +142,22 @@ class Book:
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
-                        account.number, job, to_bytes(line.fields["timestamp"]), content,
+                        entry.number, job, to_bytes(line.fields["timestamp"]), content,
                         scheduler_of(job) or None, bool(line.dependencies), line.state,
-                        account.cursor, is_exported, line.rank,
+                        entry.cursor, is_exported, line.rank,
                     ),
                 )  # fmt: skip
                 continue
             if isinstance(line, QueueLine):
-                account.major, account.last_id = line.major, line.last_id
-                account.settings, account.is_paused = line.settings, line.is_paused
+                entry.major, entry.last_id = line.major, line.last_id
+                entry.settings, entry.is_paused = line.settings, line.is_paused
             # A deduplication key without an expiry returns with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
-                self._put_other(account, line, content)
+                self._put_other(entry, line, content)
 
-    def _put_other(self, account: Account, line: QueuePart, content: bytes = b"") -> None:
+    def _put_other(self, entry: QueueEntry, line: QueuePart, content: bytes = b"") -> None:
         name = to_bytes(getattr(line, "id", "") or getattr(line, "key", ""))
-        row = (account.number, line.kind, name, content or export_format.encode(line))
+        row = (entry.number, line.kind, name, content or export_format.encode(line))
         self._run("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
 
     def replay(self, segment: Segment, *, is_early: bool = True) -> None:
@@ -173,9 +168,9 @@ class Book:
         )
         self.segments.add(segment.name)
         if not is_linked:  # for BullMQ, the cursors show what is missing
-            for account in self.accounts.values():
-                if account.is_bull:
-                    self.note_gap(account, "unsubscribed", segment.time_ms)
+            for entry in self.entries.values():
+                if entry.is_bull:
+                    self.note_gap(entry, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
         for block in (block for block in segment.blocks if self._covers(block.name)):
             self.apply(block, is_early=is_early)
@@ -183,129 +178,127 @@ class Book:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
 
     def note_gap(
-        self, account: Account, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
+        self, entry: QueueEntry, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
     ) -> None:
         """Record that events are missing at this point; see `Gap`."""
         self.step += 1
-        account.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
+        entry.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
 
     def apply(self, block: Block, *, is_early: bool = True) -> None:
         """Apply the next changes of a queue. Those that were applied before have no effect."""
-        account = self.account(block.name)
-        if account.is_unchanged:
-            if block.gap or order(block.cursor) > order(account.cursor):
+        entry = self.entry(block.name)
+        if entry.is_unchanged:
+            if block.gap or order(block.cursor) > order(entry.cursor):
                 raise NotUnchangedError
             return
-        account.note_settings(block)
-        repeated = account.repeated_in(block)
-        if order(block.after) > order(account.cursor):
-            self.note_gap(account, "trimmed", block.time_ms)
+        entry.note_settings(block)
+        repeated = entry.repeated_in(block)
+        if order(block.after) > order(entry.cursor):
+            self.note_gap(entry, "trimmed", block.time_ms)
         if block.gap:
-            pace = account.pace if block.was_busy else 0
-            self.note_gap(account, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
-        if block.gap or block.is_of_bull or order(block.cursor) > order(account.cursor):
-            account.note_read(block)
-            account.cursor = block.cursor
-            account.cleaned += block.cleaned
-        for change in self._without_passed(account, block.changes):
-            if change.event not in repeated or self._has_row(account, change):
-                self._change(account, change, is_early=is_early)
-        account.late_ms = _late_ms(block, self.base.journal_ms) or account.late_ms
-        self._apply_reads(account, block)
+            pace = entry.pace if block.was_busy else 0
+            self.note_gap(entry, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
+        if block.gap or block.is_of_bull or order(block.cursor) > order(entry.cursor):
+            entry.note_read(block)
+            entry.cursor = block.cursor
+            entry.cleaned += block.cleaned
+        for change in self._without_passed(entry, block.changes):
+            if change.event not in repeated or self._has_row(entry, change):
+                self._change(entry, change, is_early=is_early)
+        entry.late_ms = _late_ms(block, self.base.journal_ms) or entry.late_ms
+        self._apply_reads(entry, block)
 
-    def _without_passed(self, account: Account, changes: Sequence[Change]) -> Sequence[Change]:
+    def _without_passed(self, entry: QueueEntry, changes: Sequence[Change]) -> Sequence[Change]:
         """Count the jobs that were added and completed at once. One query serves them all."""
         passed = {change.id for change in changes if _has_passed(change)}
         passed.difference_update(change.id for change in changes if not _has_passed(change))
         ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passed)
-        with_rows = self.select(account, "id", f"id IN ({ids})") if passed else ()
+        with_rows = self.select(entry, "id", f"id IN ({ids})") if passed else ()
         passed.difference_update(to_text(job) for (job,) in with_rows)
-        account.passed += len(passed)
+        entry.passed += len(passed)
         return [change for change in changes if change.id not in passed]
 
-    def _has_row(self, account: Account, change: Change) -> bool:
-        return bool(self._run(_CURRENT, (account.number, to_bytes(change.id))).fetchone())
+    def _has_row(self, entry: QueueEntry, change: Change) -> bool:
+        return bool(self._run(_CURRENT, (entry.number, to_bytes(change.id))).fetchone())
 
-    def _apply_reads(self, account: Account, block: Block) -> None:
+    def _apply_reads(self, entry: QueueEntry, block: Block) -> None:
         """Apply what was read besides the jobs."""
-        common = self._line_fields(account)
+        common = self._line_fields(entry)
         self.step += len(block.front)
         ranked = enumerate(map(to_bytes, block.front), start=-self.step)
         query = "UPDATE jobs SET rank = ? WHERE queue = ? AND id = ? AND NOT is_displaced"
-        self._run_many(query, [(rank, account.number, job) for rank, job in ranked])
+        self._run_many(query, [(rank, entry.number, job) for rank, job in ranked])
         for child in block.children:
             row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
             self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
         for name, (owner, expires) in block.keys.items():
             query = "DELETE FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
-            self._run(query, (account.number, to_bytes(f"de:{name}")))
+            self._run(query, (entry.number, to_bytes(f"de:{name}")))
             if expires:
                 key = KeyLine(
                     kind="key", key=f"de:{name}", values=[owner], expires=expires, **common
                 )
-                self._put_other(account, key)
+                self._put_other(entry, key)
         for scheduler in block.schedulers:
-            account.unscheduled.discard(scheduler.id)
-            self._put_other(account, SchedulerLine(kind="scheduler", **common, **asdict(scheduler)))
-        account.unscheduled.update(block.unscheduled)
+            entry.unscheduled.discard(scheduler.id)
+            self._put_other(entry, SchedulerLine(kind="scheduler", **common, **asdict(scheduler)))
+        entry.unscheduled.update(block.unscheduled)
         for job in block.superseded:
-            self._supersede(account, "id = ? AND NOT is_removed", to_bytes(job))
+            self._supersede(entry, "id = ? AND NOT is_removed", to_bytes(job))
 
-    def _supersede(self, account: Account, condition: str, *values: object) -> None:
+    def _supersede(self, entry: QueueEntry, condition: str, *values: object) -> None:
         condition += f" AND state NOT IN {OVER} AND step > ?"
-        self.update(
-            account, "state = ?", condition, SUPERSEDED, *values, self._last_accident(account)
-        )
+        self.update(entry, "state = ?", condition, SUPERSEDED, *values, self._last_accident(entry))
 
-    def _line_fields(self, account: Account) -> dict[str, Any]:
-        name = account.name
+    def _line_fields(self, entry: QueueEntry) -> dict[str, Any]:
+        name = entry.name
         place = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
         return {"format": WHOLE_FORMAT, **place, "file": self.file, "reason": WHOLE}
 
-    def _change(self, account: Account, change: Change, *, is_early: bool) -> None:
+    def _change(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
         self.step += 1
         job = to_bytes(change.id)
-        row = self._run(_CURRENT, (account.number, job)).fetchone()
+        row = self._run(_CURRENT, (entry.number, job)).fetchone()
         if not change.added:
-            row = self._reclaimed(account, job, change) or row or self._restored_under(account, job)
+            row = self._reclaimed(entry, job, change) or row or self._restored_under(entry, job)
         if row is not None:
             owner = _IdOwner._make(row)
             if order(change.event) <= order(owner.event):
                 return
-            is_restored = owner.state == "completed" and self._may_be_restored(account, change)
-            if not (is_restored or _is_new_job(account, change, owner)):
-                self._move(account, owner.serial, change, owner.timestamp)
+            is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
+            if not (is_restored or _is_new_job(entry, change, owner)):
+                self._move(entry, owner.serial, change, owner.timestamp)
                 return
             self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
-            self._supersede(account, "serial = ? AND scheduler IS NOT NULL", owner.serial)
-        if self._may_be_restored(account, change):
-            self._insert(account, change, is_early=is_early)
+            self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
+        if self._may_be_restored(entry, change):
+            self._insert(entry, change, is_early=is_early)
             self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
         elif change.state == "completed" and change.id.isdecimal():
-            account.passed += 1  # other ids may be those of children, whose results are needed
+            entry.passed += 1  # other ids may be those of children, whose results are needed
         elif change.added or change.state not in ENDS:
-            self._insert(account, change, is_early=is_early)
+            self._insert(entry, change, is_early=is_early)
 
-    def _may_be_restored(self, account: Account, change: Change) -> bool:
+    def _may_be_restored(self, entry: QueueEntry, change: Change) -> bool:
         """Return whether a change to an unknown job can only come from a restore."""
-        if change.added or change.state == "removed" or account.name not in self._with_open_loss:
+        if change.added or change.state == "removed" or entry.name not in self._with_open_loss:
             return False
         if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
             return True  # `ID-TIMESTAMP`, or a custom id: neither is given to other work
-        exported = account.exported.progress.last_event if account.exported else ""
+        exported = entry.exported.progress.last_event if entry.exported else ""
         since = exported or f"{self.base.time_ms + self.base.took_ms}-0"
         is_later = order(change.event) > order(since)
-        return is_later and not any(gap.is_blind for gap in account.gaps)
+        return is_later and not any(gap.is_blind for gap in entry.gaps)
 
-    def _reclaimed(self, account: Account, job: bytes, change: Change) -> Any:
+    def _reclaimed(self, entry: QueueEntry, job: bytes, change: Change) -> Any:
         """Return the row of a lost job that was restored under its original id, or None.
 
         A newer job had that id, and has completed since. So further events are the lost job's.
         """
-        if not account.gaps or change.state == "removed":
+        if not entry.gaps or change.state == "removed":
             return None
         rows = self.select(
-            account, "serial, state, event, is_displaced, is_removed", "id = ? ORDER BY serial", job
+            entry, "serial, state, event, is_displaced, is_removed", "id = ? ORDER BY serial", job
         ).fetchall()
         lost = None
         for serial, state, event, is_displaced, is_removed in rows:
@@ -315,33 +308,35 @@ class Book:
                 lost = serial
         if lost is None:
             return None
-        self.update(account, "is_displaced = serial != ?", "id = ?", lost, job)
-        return self._run(_CURRENT, (account.number, job)).fetchone()
+        self.update(entry, "is_displaced = serial != ?", "id = ?", lost, job)
+        return self._run(_CURRENT, (entry.number, job)).fetchone()
 
-    def _restored_under(self, account: Account, job: bytes) -> Any:
+    def _restored_under(self, entry: QueueEntry, job: bytes) -> Any:
         """Return the row of a job that a restore renamed to this `ID-TIMESTAMP`, or None."""
         former, _dash, timestamp = job.rpartition(b"-")
         if not (former and timestamp.isdigit()):
             return None
         query = _CURRENT.replace("NOT is_displaced", "timestamp = ?")
-        return self._run(query, (account.number, former, timestamp)).fetchone()
+        return self._run(query, (entry.number, former, timestamp)).fetchone()
 
-    def _insert(self, account: Account, change: Change, *, is_early: bool) -> None:
+    def _insert(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
         job = to_bytes(change.id)
         scheduler = scheduler_of(job) if change.added else b""
         if scheduler and change.place is None and change.state in ("waiting", "delayed"):
             # It was not read, so nothing says which job it has replaced.
-            self._supersede(account, "scheduler = ? AND state = 'delayed'", scheduler)
+            self._supersede(entry, "scheduler = ? AND state = 'delayed'", scheduler)
         columns = "queue, id, scheduler, state, step, is_early"
         query = f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?)"  # noqa: S608
-        row = (account.number, job, scheduler or None, "waiting", self.step, is_early)
-        self._move(account, self._run(query, row).lastrowid or 0, change, None)
+        row = (entry.number, job, scheduler or None, "waiting", self.step, is_early)
+        self._move(entry, self._run(query, row).lastrowid or 0, change, None)
 
     @staticmethod
-    def _last_accident(account: Account) -> int:
-        return max((gap.step for gap in account.gaps if gap.took_jobs), default=-1)
+    def _last_accident(entry: QueueEntry) -> int:
+        return max((gap.step for gap in entry.gaps if gap.took_jobs), default=-1)
 
-    def _move(self, account: Account, serial: int, change: Change, timestamp: bytes | None) -> None:
+    def _move(
+        self, entry: QueueEntry, serial: int, change: Change, timestamp: bytes | None
+    ) -> None:
         if change.state == "removed":
             query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
             self._run(query, (change.event, serial))
@@ -359,7 +354,7 @@ class Book:
             return
         content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
         line = JobLine(
-            state="waiting", place="", major=account.major, **self._line_fields(account), **content
+            state="waiting", place="", major=entry.major, **self._line_fields(entry), **content
         )
         query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
         values = (
@@ -369,80 +364,80 @@ class Book:
         )
         self._run(query, (*values, serial))
         query = "DELETE FROM children WHERE db = ? AND parent = ?"
-        self._run(query, (account.name.db or 0, account.name.key(to_bytes(change.id))))
+        self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(change.id))))
 
     def see(
-        self, account: Account, job: bytes, timestamp: bytes, *, is_placed: bool = True
+        self, entry: QueueEntry, job: bytes, timestamp: bytes, *, is_placed: bool = True
     ) -> None:
         """Mark a job as present. `is_placed` is False if its hash is in no state's list or set."""
         if scheduler := scheduler_of(job):
-            account.present_schedulers.add(scheduler)
+            entry.present_schedulers.add(scheduler)
         saved = saved_id(job, int(timestamp)) if timestamp.isdigit() else job
         self._run(
             "UPDATE jobs SET presence = ?1 WHERE queue = ?2 AND id IN (?3, ?4)"
             " AND (timestamp = ?5 OR (timestamp IS NULL AND NOT is_displaced))",
-            ("present" if is_placed else "unplaced", account.number, job, saved, timestamp),
+            ("present" if is_placed else "unplaced", entry.number, job, saved, timestamp),
         )
         self._run(
             "UPDATE jobs SET is_displaced = 1 WHERE queue = ? AND id = ? AND timestamp != ?"
             " AND is_early",
-            (account.number, job, timestamp),
+            (entry.number, job, timestamp),
         )
 
-    def see_marks(self, account: Account, marks: Mapping[tuple[bytes, bytes], str]) -> None:
+    def see_marks(self, entry: QueueEntry, marks: Mapping[tuple[bytes, bytes], str]) -> None:
         """Record what restores have done with jobs, by id and timestamp."""
         query = "UPDATE jobs SET mark = ? WHERE queue = ? AND id = ? AND timestamp = ?"
-        self._run_many(query, [(mark, account.number, *job) for job, mark in marks.items()])
+        self._run_many(query, [(mark, entry.number, *job) for job, mark in marks.items()])
 
-    def select(self, account: Account, columns: str, condition: str, *values: object) -> Any:
+    def select(self, entry: QueueEntry, columns: str, condition: str, *values: object) -> Any:
         """Return a cursor over the jobs of a queue; columns and condition are SQL."""
         query = f"SELECT {columns} FROM jobs WHERE queue = ? AND {condition}"  # noqa: S608
-        return self._run(query, (account.number, *values))
+        return self._run(query, (entry.number, *values))
 
-    def update(self, account: Account, changes: str, condition: str, *values: object) -> None:
+    def update(self, entry: QueueEntry, changes: str, condition: str, *values: object) -> None:
         """Change jobs of a queue; changes and condition are SQL."""
-        query = f"UPDATE jobs SET {changes} WHERE queue = {account.number} AND {condition}"  # noqa: S608
+        query = f"UPDATE jobs SET {changes} WHERE queue = {entry.number} AND {condition}"  # noqa: S608
         self._run(query, values)
 
-    def count_completed(self, account: Account) -> int:
+    def count_completed(self, entry: QueueEntry) -> int:
         """Return how many jobs of the export have completed since, and are gone."""
         condition = "is_exported AND step AND state = 'completed' AND presence = ''"
-        return int(self.select(account, "count(*)", condition).fetchone()[0])
+        return int(self.select(entry, "count(*)", condition).fetchone()[0])
 
-    def has_absent(self, account: Account, condition: str = "1") -> bool:
+    def has_absent(self, entry: QueueEntry, condition: str = "1") -> bool:
         """Return whether an unfinished job is missing that meets a condition in SQL."""
         is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
-        return bool(self.select(account, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
+        return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
-    def other_lines(self, account: Account, *, is_removal: bool) -> Iterator[QueuePart]:
+    def other_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueuePart]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
         A scheduler whose next job was removed counts as removed too, and needs `is_removal`.
         """
         is_removed = "id = ? AND is_removed AND NOT is_displaced"
         query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
-        for (content,) in self._run(query, (account.number,)).fetchall():
+        for (content,) in self._run(query, (entry.number,)).fetchall():
             line = export_format.decode(content, "the export")
             if isinstance(line, SchedulerLine) and not is_removal:
                 ids = next_job_ids(to_bytes(line.id), int(float(line.next)))
-                if line.id in account.unscheduled or any(
-                    self.select(account, "1", is_removed, job).fetchone() for job in ids
+                if line.id in entry.unscheduled or any(
+                    self.select(entry, "1", is_removed, job).fetchone() for job in ids
                 ):
                     continue
             if isinstance(line, QueuePart):
                 yield line
-        settings = dict(account.settings)
-        if not account.is_paused:
+        settings = dict(entry.settings)
+        if not entry.is_paused:
             settings.pop("paused", None)
             settings.pop(PAUSE_FIELD, None)
-        elif not account.is_bull:
+        elif not entry.is_bull:
             settings["paused"] = "1"
         yield QueueLine(
-            kind="queue", major=account.major, settings=settings, is_paused=account.is_paused,
-            last_id=account.last_id, **self._line_fields(account),
+            kind="queue", major=entry.major, settings=settings, is_paused=entry.is_paused,
+            last_id=entry.last_id, **self._line_fields(entry),
         )  # fmt: skip
 
-    def keep_schedulers_going(self, account: Account) -> None:
+    def keep_schedulers_going(self, entry: QueueEntry) -> None:
         """Bring back the last job of schedulers that an accident took before they were read again.
 
         Such a scheduler is saved with the time of that job, and only it makes the scheduler go on.
@@ -455,17 +450,17 @@ class Book:
             )
         """  # noqa: S608
         changes = "state = 'delayed', place = NULL, detail = ?"
-        for line in self.other_lines(account, is_removal=False):
+        for line in self.other_lines(entry, is_removal=False):
             if isinstance(line, SchedulerLine):
-                due, accident = int(float(line.next)), self._last_accident(account)
+                due, accident = int(float(line.next)), self._last_accident(entry)
                 for job in next_job_ids(to_bytes(line.id), due):
-                    self.update(account, changes, condition, b"%d" % due, job, accident)
+                    self.update(entry, changes, condition, b"%d" % due, job, accident)
 
-    def job(self, account: Account, serial: int) -> JobLine | None:
+    def job(self, entry: QueueEntry, serial: int) -> JobLine | None:
         """Return a job in its last known state; None if its data was never read."""
         columns = "line, state, detail, event, step, place"
         content, state, detail, event, step, place = self.select(
-            account, columns, "serial = ?", serial
+            entry, columns, "serial = ?", serial
         ).fetchone()
         job = content and export_format.decode(content, "the journal")
         if not isinstance(job, JobLine):
@@ -474,13 +469,13 @@ class Book:
             job = replace(job, state=state, place=place)
         elif step:
             job = unread.moved(job, state, to_text(detail), order(event)[0], step)
-        job = self._with_expiry(account, self._with_children(account, job))
-        return rules.with_results(job, dict(self._results(account, job)))
+        job = self._with_expiry(entry, self._with_children(entry, job))
+        return rules.with_results(job, dict(self._results(entry, job)))
 
-    def _with_children(self, account: Account, parent: JobLine) -> JobLine:
+    def _with_children(self, entry: QueueEntry, parent: JobLine) -> JobLine:
         """Return a job with what it has said of single children since it was read."""
         query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
-        rows = self._run(query, (account.name.db or 0, account.name.key(to_bytes(parent.id))))
+        rows = self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
         if not (children := [formats.decode(content, Child) for (content,) in rows]):
             return parent
         fields, awaited = dict(parent.fields), dict.fromkeys(parent.dependencies, "")
@@ -501,31 +496,31 @@ class Book:
         flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
         return replace(parent, fields=fields, dependencies=[*awaited], **flat)
 
-    def _with_expiry(self, account: Account, job: JobLine) -> JobLine:
+    def _with_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
         """Return a job with the expiry of its deduplication key, which duplicates can extend."""
         if not job.deduplication:
             return job
         name, _expires, *next_job = job.deduplication
         query = "SELECT line FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
-        for (content,) in self._run(query, (account.number, to_bytes(f"de:{name}"))).fetchall():
+        for (content,) in self._run(query, (entry.number, to_bytes(f"de:{name}"))).fetchall():
             key = export_format.decode(content, "the journal")
             if isinstance(key, KeyLine) and key.values[0] == job.id:
                 return replace(job, deduplication=[name, str(key.expires), *next_job])
         return job
 
-    def _results(self, account: Account, parent: JobLine) -> Iterator[tuple[str, str]]:
+    def _results(self, entry: QueueEntry, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that completed unread, with their return values."""
         if not parent.dependencies:
             return
-        for child_account in self.accounts.values():
-            if child_account.name.db != account.name.db:
+        for child_entry in self.entries.values():
+            if child_entry.name.db != entry.name.db:
                 continue
-            base = child_account.name.key("")
+            base = child_entry.name.key("")
             for child in parent.dependencies:
                 if child.startswith(base):
                     job = to_bytes(child.removeprefix(base))
                     columns = "state = 'completed' AND step, detail"
-                    rows = self.select(child_account, columns, "id = ?", job).fetchall()
+                    rows = self.select(child_entry, columns, "id = ?", job).fetchall()
                     if rows and all(has_completed for has_completed, _value in rows):
                         yield child, to_text(rows[-1][1])
 
@@ -543,15 +538,15 @@ def _late_ms(block: Block, window_ms: int) -> int:
     return 0
 
 
-def _is_new_job(account: Account, change: Change, owner: _IdOwner) -> bool:
+def _is_new_job(entry: QueueEntry, change: Change, owner: _IdOwner) -> bool:
     """Return whether a change belongs to a new job that reuses the id of `owner`."""
     if not change.added:
         return False
     if change.fields and owner.timestamp:
         return to_bytes(change.fields["timestamp"]) != owner.timestamp
-    if account.is_bull:  # Bull also publishes promoted and retried jobs as added
-        return any(gap.took_jobs and gap.step > owner.step for gap in account.gaps)
+    if entry.is_bull:  # Bull also publishes promoted and retried jobs as added
+        return any(gap.took_jobs and gap.step > owner.step for gap in entry.gaps)
     last = owner.event
-    if owner.is_exported and account.exported:  # it may have been added while the export ran
-        last = max(last, account.exported.progress.last_event, key=order)
+    if owner.is_exported and entry.exported:  # it may have been added while the export ran
+        last = max(last, entry.exported.progress.last_event, key=order)
     return order(change.added) > order(last)
