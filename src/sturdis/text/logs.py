@@ -1,0 +1,50 @@
+"""Debug logging through the standard `logging` module: docs/decisions/program.md#debug-log.
+
+Users paste this log into public bug reports. Log only addresses, paths, queue names, counts and our
+own ids. Never log a job's id, name, data or error, or the text of a reply or an exception.
+"""
+
+import sys
+
+from sturdis.errors import SturdisError
+
+DEBUG_VARIABLE = "STURDIS_DEBUG"
+
+
+class Logger:
+    """Wraps `logging.getLogger(name)`, without the time that importing `logging` takes."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether debug messages are wanted. Check it before computing a costly argument."""
+        # If nothing has imported `logging`, nothing can have configured it.
+        if "logging" not in sys.modules:
+            return False
+        import logging
+
+        return logging.getLogger(self._name).isEnabledFor(logging.DEBUG)
+
+    def debug(self, message: str, *arguments: object) -> None:
+        """Log a message with `%` placeholders. An exception is logged as its code or class."""
+        if self.is_enabled:
+            import logging
+
+            logging.getLogger(self._name).debug(message, *map(_safe, arguments), stacklevel=2)
+
+
+def _safe(value: object) -> object:
+    """Return a value without passwords, line breaks and escape codes."""
+    from sturdis.text.redaction import without_passwords
+
+    if isinstance(value, int | float):
+        return value
+    # The text of an error can quote a job or a credential.
+    if isinstance(value, SturdisError):
+        return value.code
+    if isinstance(value, BaseException):
+        return type(value).__name__
+    text = without_passwords(str(value))
+    return text if text.isprintable() else repr(text)
