@@ -1,6 +1,9 @@
 """Decides whether and how a lost job is restored. Every kind of backup uses these rules.
 
 A job's fate is that decision: either it is restored, or the fate names the reason why not.
+
+The invariant: a job that is known to have run, or to have been running, does not run again unless
+the user asks for it. The exception is a scheduler's next job, without which the scheduler stops.
 """
 
 from collections.abc import Mapping
@@ -63,16 +66,24 @@ def fate_of(known: Knowledge, policy: Policy) -> Fate:
     explained = known.explained
     if explained in ("removed", "vanished") and policy.removed:
         explained = None
+
+    # Repeating one run is better than a scheduler that never fires again.
     if known.drives_scheduler and explained in (None, "ran", "expired", "removed"):
-        return "unknown" if explained or known.may_have_run else "lost"
+        if explained or known.may_have_run:
+            return "unknown"
+        return "lost"
+
     if explained:
         return explained
+    # The newer job does the same work.
     if known.is_added_again and not policy.new_ids:
         return "reused"
-    # Deleting a job does not stop its worker.
+    # Deleting a job does not stop its worker, which may have finished it.
     if known.was_running and not policy.rerun_active:
         return "interrupted"
-    return "unknown" if known.may_have_run else "lost"
+    if known.may_have_run:
+        return "unknown"
+    return "lost"
 
 
 def names_its_work(job: str) -> bool:
@@ -88,7 +99,8 @@ def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
     if fate == "interrupted":
         job = as_failed(job, INTERRUPTED, time_ms)
     # A deduplication key without an expiry is released when its job finishes.
-    if job.state in FINISHED and [*job.deduplication[1:2]] == ["-1"]:
+    never_expires = len(job.deduplication) > 1 and job.deduplication[1] == "-1"
+    if job.state in FINISHED and never_expires:
         job = replace(job, deduplication=())
     return job
 

@@ -23,6 +23,9 @@ from sturdis.model.bullmq.text import to_text
 from sturdis.model.commands import PLAIN
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 MARKS = b"sturdis:removed"
 """Suffix of the hash in which a restore marks each job that it has put back."""
@@ -128,7 +131,9 @@ class LostQueue(Struct, omit_defaults=True):
 
     def clear(self) -> None:
         """Mark all lost jobs as restored."""
-        self.by_timestamp, self.by_id, self.schedulers = {}, {}, set()
+        self.by_timestamp = {}
+        self.by_id = {}
+        self.schedulers = set()
 
 
 def saved_id(job: bytes, timestamp: int) -> bytes:
@@ -213,7 +218,8 @@ def events_since(
 
     `entries` must begin at or before `since`, or else with the stream's oldest entry.
     """
-    has_entry, is_complete = False, is_untrimmed
+    has_entry = False
+    is_complete = is_untrimmed
     later = []
     for entry, fields in entries:
         has_entry |= entry == since
@@ -278,17 +284,38 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
     )
     verdicts: dict[Queue, Verdict] = {}
     for queue, comparison in queues.items():
-        if comparison.was_drained:
-            verdicts[queue] = "lost"
-        elif comparison.went_on or not comparison.gone or queue in done:
-            verdicts[queue] = "intact"
-        elif comparison.went_back or (
-            not has_old_data and (went_back or comparison.lacks_job_not_due)
-        ):
-            verdicts[queue] = "lost"
-        else:
-            verdicts[queue] = "intact" if has_old_data and not went_back else "unknown"
+        verdicts[queue], reason = _verdict(
+            comparison, is_done=queue in done, has_old_data=has_old_data, any_went_back=went_back
+        )
+        logger.debug("%s after a gap in the backup: %s, because %s", queue, verdicts[queue], reason)
     return verdicts
+
+
+def _verdict(
+    queue: Comparison, *, is_done: bool, has_old_data: bool, any_went_back: bool
+) -> tuple[Verdict, str]:
+    """Return the verdict on one queue, and the reason for the debug log."""
+    if queue.was_drained:
+        return "lost", "its events are complete, but jobs are gone without one"
+    if queue.went_on:
+        return "intact", "its events continue from before the gap"
+    if not queue.gone:
+        return "intact", "no job is gone"
+    if is_done:
+        return "intact", "it had only finished jobs"
+    if queue.went_back:
+        return "lost", "it was deleted or rolled back"
+
+    # The queue itself proves nothing, so the rest of the server decides.
+    if has_old_data:
+        if any_went_back:
+            return "unknown", "the server kept some data, but another queue went back"
+        return "intact", "the server kept its data"
+    if any_went_back:
+        return "lost", "no older data is left, and another queue went back"
+    if queue.lacks_job_not_due:
+        return "lost", "no older data is left, and a job is gone that was not due yet"
+    return "unknown", "no older data is left, but all jobs may have run"
 
 
 def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
@@ -299,7 +326,8 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     Raises:
         UsageError: `usage`: a named queue has lost no jobs.
     """
-    queues, selected = list(dict.fromkeys(lost)), set[Queue]()
+    queues = list(dict.fromkeys(lost))
+    selected = set[Queue]()
     for name in names if queues else ():
         base = named(name).base
         matches = [queue for queue in queues if queue.base == base]

@@ -89,7 +89,8 @@ class Renames(Struct, frozen=True):
         """
         if not self.conflicts:
             return job
-        queue, fields = queue_of(job), dict(job.fields)
+        queue = queue_of(job)
+        fields = dict(job.fields)
         if parent := self.conflicts.get((queue.db, fields.get("parentKey", ""))):
             fields["parentKey"] = parent.queue.key(parent.new_id)
             if "parent" in fields:

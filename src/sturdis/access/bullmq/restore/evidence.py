@@ -33,7 +33,9 @@ class Witness:
         """Return whether a job was deleted in its saved state; None if there is no evidence."""
         if job.id.startswith("repeat:"):  # its scheduler has replaced it
             return False
-        link, queue, name = self._to.link, self._to.queue, to_bytes(job.id)
+        link = self._to.link
+        queue = self._to.queue
+        name = to_bytes(job.id)
         with keyspace.selected(link, queue.db):
             state = queue.key(job.state if job.state in SCORED else "delayed")
             marked = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)

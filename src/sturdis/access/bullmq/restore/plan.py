@@ -1,5 +1,8 @@
 """Decides what restoring a file changes on the server; docs/export.md#restoring.
 
+The invariant: a restore never overwrites a job on the server. If a job has to be left out for that
+reason, the rest of its flow is left out too.
+
 The survey has a verdict on each saved job (survey.py). A conflict is a saved job whose id now
 belongs to another job on the server.
 """
@@ -37,6 +40,9 @@ from sturdis.access.bullmq.restore_file import Saved, queue_of
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.queues import Queue
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 _L = TypeVar("_L", bound=QueuePart)
 
@@ -144,9 +150,13 @@ def decide(survey: Survey, options: Options) -> Plan:
     for number, state, verdict, jobs in survey.rows(*counted):
         if verdict in ("back", "staged", "unplaced"):
             planned.jobs[survey.queues[number], state] += jobs
-        planned.present += jobs * (verdict == "present")
-        planned.before += jobs * (verdict == "before")
-        planned.in_flows += jobs * (verdict == "in flow")
+        elif verdict == "present":
+            planned.present += jobs
+        elif verdict == "before":
+            planned.before += jobs
+        elif verdict == "in flow":
+            planned.in_flows += jobs
+        logger.debug("%s: state=%s verdict=%s jobs=%d", survey.queues[number], state, verdict, jobs)
     planned.uncertain = _named(survey, "verdict = 'uncertain'")
     return planned
 
@@ -157,10 +167,12 @@ def _named(survey: Survey, condition: str) -> list[Conflict]:
 
 def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
     """Give new ids to conflicts with generated ids. Leave out the rest, with their flows."""
-    conflicts, renamed = {}, set()
+    conflicts = {}
+    renamed = set()
     for offset in survey.offsets("verdict = 'conflict'"):
         job = survey.job(offset)
         conflicts[offset] = Conflict.of(job)
+        # Generated ids restart at 1 after a deletion, so the other job is unrelated.
         if new_ids or has_generated_id(job):
             renamed.add(offset)
     planned.conflicts = [*conflicts.values()]
@@ -207,7 +219,8 @@ def link_children(survey: Survey) -> list[str]:
 
 def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
     """Return the children that are restored as failed while their parents still wait."""
-    children, gone = [], set(parents_gone_on)
+    children = []
+    gone = set(parents_gone_on)
     for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
         job = survey.entry(offset).line
         parent = job.fields["parentKey"]

@@ -111,8 +111,11 @@ class Survey:
         saved: Saved,
         targets: Mapping[Queue, Destination],
     ) -> None:
-        self.database, self._file = database, file
-        self.path, self.saved, self.targets = path, saved, targets
+        self.database = database
+        self._file = file
+        self.path = path
+        self.saved = saved
+        self.targets = targets
         self.queues = [*targets]
         """The queues, indexed by their numbers in the table."""
         self._others = array("q")
@@ -150,10 +153,12 @@ class Survey:
         columns = "verdict, is_renamed, is_doubted, details"
         ((verdict, is_renamed, is_doubted, details),) = self.rows(columns, "offset = ?", offset)
         saved = self.job(offset)
-        job, stamp = self.renames.apply(saved), ""
+        job = self.renames.apply(saved)
+        stamp = ""
         job = replace(job, id=Conflict.of(saved).new_id if is_renamed else saved.id)
         if verdict == "unplaced":
-            job, stamp = _in_live_state(job, details) or job, details.split()[0]
+            job = _in_live_state(job, details) or job
+            stamp = details.split()[0]
         return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
 
     def take(self) -> None:
@@ -180,7 +185,8 @@ class Survey:
                 self._others.append(offset)
 
     def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
-        queue, offsets = self.queues[number], list[int]()
+        queue = self.queues[number]
+        offsets = list[int]()
         destination = self.targets[queue]
 
         def entries() -> Iterator[Entry]:
@@ -205,34 +211,32 @@ class Survey:
             offsets.clear()
 
     def _row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
-        job, queue = entry.line, self.queues[number]
+        job = entry.line
+        queue = self.queues[number]
         verdict, _space, details = reply.partition(" ")
         is_kept = offset < self.saved.kept_at.get((queue, to_bytes(entry.saved_id)), 0)
         is_doubted = is_kept or verdict == "unmarked"
-        if is_kept and verdict not in ("back", "unmarked", "staged", "unscored"):
+        is_gone = verdict in ("back", "unmarked")
+        is_in_no_state = verdict in ("staged", "unscored")
+        if is_kept and not is_gone and not is_in_no_state:
             verdict = "kept"
-        elif job.reason in STAYS_IN_QUEUE and not self.targets[queue].again:
-            # It never left its queue, so unless it is in no state, it would run twice.
-            verdict = verdict if verdict in ("staged", "unscored") else "before"
-        # After `remove`, the children of a waiting parent are still there.
-        is_parent = bool(job.dependencies) and (job.reason == WHOLE or job.state not in LISTED)
-        # A parent keeps waiting for a failed child, unless an option of the child says otherwise.
-        is_blocking = job.state == "failed" and not _ON_FAILURE.search(job.fields.get("parent", ""))
-        is_child = "parentKey" in job.fields and (is_blocking or "finishedOn" not in job.fields)
+        elif job.reason in STAYS_IN_QUEUE and not self.targets[queue].again and not is_in_no_state:
+            # The saved job never left its queue, so it would run twice.
+            verdict = "before"
         score = float(job.place) if job.state in SCORED else None
         return (
             offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
-            is_parent and job.state not in FINISHED, is_child, verdict, is_doubted,
+            _waits_for_saved_children(job), _is_awaited(job), verdict, is_doubted,
             job.id != entry.saved_id, details,
         )  # fmt: skip
 
     def _walk_lists(self, number: int, destination: Destination) -> bool:
         """Record which list holds each id, and return whether all lists were read completely."""
-        paused = [
-            ("EXISTS", destination.queue.key("paused"))
-        ]  # pausing renames `wait`, until BullMQ 6
+        # Until BullMQ 6, pausing renames `wait`, which would hide its jobs from the walk.
+        paused = [("EXISTS", destination.queue.key("paused"))]
         with keyspace.selected(destination.link, destination.queue.db):
-            before, is_complete = ask(destination.link, paused), True
+            before = ask(destination.link, paused)
+            is_complete = True
             for name in _LISTS:
                 walk = ListWalk(destination.link, destination.queue.key(name))
                 ids = enumerate(job for page in walk for job in page)
@@ -264,13 +268,17 @@ class Survey:
         for offset, verdict, listed in doubted:
             job = self.job(offset)
             is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
+            # A worker would have taken the id out of the list.
             was_deleted = listed in ("wait", "paused") or witness.was_deleted(job)
             if was_deleted:
                 decided = "back"
             elif not is_kept:
                 decided = "before"
-            else:  # a server that knows the file would have recorded the removal too
-                decided = "uncertain" if was_deleted is None and verdict == "back" else "kept"
+            elif was_deleted is None and verdict == "back":
+                decided = "uncertain"
+            else:
+                # It has run, or the server knows the file and would have recorded a removal.
+                decided = "kept"
             self.update("verdict = ?", "offset = ?", [(decided, offset)])
 
     def _resolve_repeats(self) -> None:
@@ -289,15 +297,40 @@ class Survey:
         self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other_job})")
 
 
+def _waits_for_saved_children(job: JobLine) -> bool:
+    if not job.dependencies or job.state in FINISHED:
+        return False
+    # After `remove`, the children of a waiting parent are still on the server.
+    return job.reason == WHOLE or job.state not in LISTED
+
+
+def _is_awaited(job: JobLine) -> bool:
+    """Return whether a job is a child that its parent must wait for."""
+    if "parentKey" not in job.fields:
+        return False
+    if "finishedOn" not in job.fields:
+        return True
+    # A parent keeps waiting for a failed child, unless an option of the child says otherwise.
+    return job.state == "failed" and not _ON_FAILURE.search(job.fields.get("parent", ""))
+
+
 def _in_live_state(job: JobLine, details: str) -> JobLine | None:
     """Infer the state of an orphaned job from its hash. Return None to leave it alone."""
     stamp, is_locked, is_completed = details.split()
     started, finished, _placed = stamp.split("/")
     has_run_since = started != job.fields.get("processedOn", "")
-    if job.state == ORPHANED or (has_run_since and is_locked == "1"):
+
+    # The file does not know its state either.
+    if job.state == ORPHANED:
         return None
+    # A worker is running it now.
+    if has_run_since and is_locked == "1":
+        return None
+    # It has finished since it was saved.
     if finished and (job.state not in FINISHED or finished != job.fields.get("finishedOn")):
-        return replace(job, state="completed" if is_completed == "1" else "failed", place=finished)
-    if not finished and has_run_since and job.state in FINISHED:  # it was retried
+        state = "completed" if is_completed == "1" else "failed"
+        return replace(job, state=state, place=finished)
+    # It was retried since it was saved.
+    if not finished and has_run_since and job.state in FINISHED:
         return replace(job, state="waiting", place="")
     return job

@@ -93,11 +93,13 @@ class _Check:
     """
 
     def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
-        self.name, self._live = now.name, now
+        self.name = now.name
+        self._live = now
         # The id of an evicted job stays in its list, and gets events although the job is gone.
         self._since = "" if loss.kind == "eviction" else exported.before.last_event
         with server.select(now.name) as (link, queue):
-            self._link, self._queue = link, queue
+            self._link = link
+            self._queue = queue
         self._batch: list[JobLine | SchedulerLine] = []
         self._marks = Marks()
         self._restored: set[tuple[bytes, int]] | None = None
@@ -121,7 +123,10 @@ class _Check:
         return not self.lacks_one and (self._is_any_back or not self._had_finished)
 
     def _check_batch(self) -> None:
-        batch, self._batch, link, queue = self._batch, [], self._link, self._queue
+        batch = self._batch
+        self._batch = []
+        link = self._link
+        queue = self._queue
         jobs = [line for line in batch if isinstance(line, JobLine)]
         finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
         unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
@@ -156,7 +161,8 @@ class _Check:
             fields = history.marks_of_file(self._link, self._queue, file)
             self._restored = set(self._marks.read(fields.items()))
             if since := self._since:
-                now, entry = self._live.progress, event_order(since)
+                now = self._live.progress
+                entry = event_order(since)
                 is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
                 if is_complete and now.last_event:
                     self._ran = ended(events.read(self._link, self._queue, since, now.last_event))

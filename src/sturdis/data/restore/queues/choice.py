@@ -76,7 +76,10 @@ class Chooser:
         scratch: Store,
         sentinels: Sentinels | None = None,
     ) -> None:
-        self._store, self._link, self._names, self._scratch = store, link, names, scratch
+        self._store = store
+        self._link = link
+        self._names = names
+        self._scratch = scratch
         self._sentinels = sentinels
         self.listing = storage.openable(store, require_listing(store))
         self._unsearched_ms = 0
@@ -113,7 +116,8 @@ class Chooser:
         return None
 
     def _after(self, time_ms: int, *, only: bool) -> Selection:
-        base_ms, is_export = self.last_before(time_ms), time_ms in self.listing.times
+        base_ms = self.last_before(time_ms)
+        is_export = time_ms in self.listing.times
         later = selection.all_after(
             self._candidates(base_ms or 0), time_ms, is_export=is_export,
             names_queues=bool(self._names),
@@ -223,7 +227,8 @@ class Chooser:
 
     def _of_earlier_release(self, loss: Loss) -> Candidate:
         """Build a candidate from an earlier release's loss, which kept the preceding export."""
-        record, hit = storage.read_record(self._store, loss.export_ms), set(loss.queues)
+        record = storage.read_record(self._store, loss.export_ms)
+        hit = set(loss.queues)
         places = {(state.db, state.master) for state in record.queues if state.name in hit}
         for state in record.queues if loss.is_major else ():
             # That release could not detect a flush in an empty queue, or in a refilled Bull queue.
@@ -242,7 +247,8 @@ class Chooser:
     def _candidate(
         self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
     ) -> Candidate:
-        time_ms, names = part.record.time_ms, {state.name for state in part.queues}
+        time_ms = part.record.time_ms
+        names = {state.name for state in part.queues}
         accepted = {name for name in names if self.listing.has(time_ms, acceptance(name))}
         is_accepted = self.listing.has(time_ms, ACCEPTED) or accepted == names
         if not is_accepted:
@@ -268,9 +274,12 @@ class Chooser:
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
         ]
-        candidates, size, compared = list[Candidate](), 0, 0
+        candidates = list[Candidate]()
+        size = 0
+        compared = 0
         with Masters(self._link) as masters:
-            server, db = live.Paired(masters, self._pairing), self._pairing.from_db
+            server = live.Paired(masters, self._pairing)
+            db = self._pairing.from_db
             for after, before in pairwise(storage.newest_first(self._store, times)):
                 states = {state.name: state for state in after.queues}
                 end_ms = after.time_ms + after.took_ms
@@ -285,7 +294,8 @@ class Chooser:
                 if since_ms is None and (compared >= SEARCHED_EXPORTS or size > SEARCHED_BYTES):
                     self._unsearched_ms = after.time_ms
                     break
-                size, compared = size + before.size, compared + 1
+                size = size + before.size
+                compared = compared + 1
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
                     findings = accidents.until_export(

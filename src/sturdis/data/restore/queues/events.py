@@ -45,10 +45,14 @@ def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Know
     elif last.kind == "completed" and job.state != "completed":
         explained = "ran"
     elif has_ended and seen.is_complete and not seen.was_cleaned:
-        is_retried = last.kind in ("waiting", "delayed")
-        explained = None if is_retried else "expired" if had_ended else "ran"
+        # Nothing else has deleted finished jobs, so retention removed it, unless it was retried.
+        was_retried = last.kind in ("waiting", "delayed")
+        if not was_retried:
+            explained = "expired" if had_ended else "ran"
     elif has_ended and not had_ended:
+        # It failed after the export, so it must not come back as waiting.
         job = rules.as_failed(job, last.detail, last.time_ms)
+
     is_not_due = job.state == "delayed" and float(job.place) / DELAY_UNIT > seen.now_ms
     known = rules.Knowledge(
         explained,

@@ -44,6 +44,9 @@ from sturdis.data.restore.queues.outcomes import Options, Outcome
 from sturdis.errors import ArchiveError, OutputError
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
 """The verdict on each job that is not simply restored, by the job's offset in the file."""
@@ -65,11 +68,15 @@ class Part(Struct, frozen=True):
 
     def restores(self, policy: rules.Policy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
-        kind = self.record.accident.kind if self.record.accident else "export"
-        is_doubtful = kind == "remove" or not (kind or self.is_named)
-        return (
-            set() if is_doubtful and not policy.removed else {state.name for state in self.queues}
-        )
+        accident = self.record.accident
+        if accident and not policy.removed:
+            # The application removed these jobs one by one.
+            if accident.kind == "remove":
+                return set()
+            # Nothing shows that these jobs were deleted, and the user has not chosen them.
+            if not accident.kind and not self.is_named:
+                return set()
+        return {state.name for state in self.queues}
 
 
 class SeenJobs:
@@ -116,9 +123,11 @@ def find(
     """
     outcomes: dict[Queue, Outcome] = {}
     with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
-        newer, written = SeenJobs(db), list[Path]()
+        newer = SeenJobs(db)
+        written = list[Path]()
         for number, part in enumerate(parts):
-            output, is_needed = folder / f"{number}.jsonl", bool(part.restores(options.policy))
+            output = folder / f"{number}.jsonl"
+            is_needed = bool(part.restores(options.policy))
             if part.following:
                 _remember(newer, _fetch(store, part.following, folder))
             try:
@@ -138,6 +147,8 @@ def find(
                 _remember(newer, source, {state.name for state in part.queues})
         # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
         storage.write_file(path, (chunk for file in reversed(written) for chunk in _chunks(file)))
+    for name, outcome in outcomes.items():
+        logger.debug("%s: jobs by fate: %s", name, dict(outcome.jobs))
     return [*outcomes.values()]
 
 
@@ -151,7 +162,8 @@ def save(source: Path, path: Path) -> None:
         path.touch(0o600, exist_ok=False)
         shutil.copyfile(source, path)
     except OSError as error:
-        what, why = f"{path} cannot be written", error.strerror or str(error)
+        what = f"{path} cannot be written"
+        why = error.strerror or str(error)
         do = "name another file with --export FILE"
         raise OutputError("output.file", what, why=why, do=do) from error
 
@@ -190,8 +202,12 @@ class _Comparison:
         newer: SeenJobs,
         outcomes: dict[Queue, Outcome],
     ) -> None:
-        self._masters, self._database, self._part = masters, database, part
-        self._options, self._newer, self._outcomes = options, newer, outcomes
+        self._masters = masters
+        self._database = database
+        self._part = part
+        self._options = options
+        self._newer = newer
+        self._outcomes = outcomes
         self._exported_queues = {state.name: state for state in part.queues}
         self._restored = part.restores(options.policy)
         for name in self._exported_queues:
@@ -259,16 +275,23 @@ class _Comparison:
     def _compare_schedulers(self) -> None:
         """Select the schedulers to restore, and the next jobs that they need."""
         for (name, scheduler), line in [*self._schedulers.items()]:
-            outcome, member, due = self._outcomes[name], to_bytes(scheduler), int(float(line.next))
+            outcome = self._outcomes[name]
+            member = to_bytes(scheduler)
+            due = int(float(line.next))
             with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
                 (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
             if isinstance(score, bytes):
+                # The scheduler exists. It needs the saved job only if it has not moved on.
                 is_needed = float(score) == due
             elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
+                # This part does not decide about it.
                 is_needed = False
+            elif outcome.has_all_events and not self._options.policy.removed:
+                # The queue was not deleted, so the application has removed the scheduler.
+                is_needed = False
+                outcome.removed_schedulers.append(scheduler)
             else:
-                is_needed = self._options.policy.removed or not outcome.has_all_events
-                outcome.removed_schedulers += [] if is_needed else [scheduler]
+                is_needed = True
             if isinstance(score, bytes) or not is_needed:
                 del self._schedulers[name, scheduler]
             for job in layout.next_job_ids(member, due):
@@ -283,7 +306,8 @@ class _Comparison:
         if isinstance(line, SchedulerLine):
             return self._schedulers.get((name, line.id))
         if isinstance(line, QueueLine):  # it follows the queue's jobs
-            outcome, has_priorities = self._outcomes[name], name in self._by_priority
+            outcome = self._outcomes[name]
+            has_priorities = name in self._by_priority
             outcome.major = line.major
             pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
             return replace(line, major=outcome.pause_as or line.major)
@@ -293,60 +317,77 @@ class _Comparison:
         """Return whether a queue was restored before, so that what it lacks was removed since."""
         return name in self._part.undone and not self._options.again
 
-    def _job(self, name: Queue, offset: int, job: JobLine) -> JobLine | None:
+    def _job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
+        """Decide and count a job's fate. Return the line that restores it, if any."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
         (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
-        was_listed, place = job.state in LISTED, job.place
-        is_in_newer = self._newer.has(job)
+
+        # A newer part has already decided about this job.
+        is_in_newer = self._newer.has(saved)
         if is_in_newer and not self._part.following:
             return None
-        known, job = self._knowledge(name, job, verdict)
+
+        known, job = self._knowledge(name, saved, verdict)
         if is_in_newer and not known.explained:
+            # The next export still had it, so a later deletion took it.
             known = rules.Knowledge("later")
         elif self._is_undone(name) and verdict == "back":
-            known = rules.Knowledge("restored_before")  # a later accident erased the marks
+            # A later deletion has erased the marks of the earlier restore.
+            known = rules.Knowledge("restored_before")
+
         fate = rules.fate_of(known, self._options.policy)
-        self._outcomes[name].count(job.id, fate)
+        outcome = self._outcomes[name]
+        outcome.count(job.id, fate)
         if fate in rules.RESTORED:
-            self._outcomes[name].has_repeats |= verdict == "before"
-            self._outcomes[name].files.add(job.file)
             job = rules.returning(job, fate, self._events[name].evidence.now_ms)
-            self._outcomes[name].deduplicated += "deid" in job.fields and job.state not in FINISHED
-        if was_listed:  # the job that was ahead of it may be left out
-            left_out, its_place = self._left_out.get(name, (None, ""))
-            place = its_place if place == left_out else place
-            if job.state not in LISTED or fate not in (*rules.RESTORED, "present"):
-                self._left_out[name] = (job.id, place)
-            else:
-                job = replace(job, place=place)
+            outcome.files.add(job.file)
+            if verdict == "before":
+                outcome.has_repeats = True
+            if "deid" in job.fields and job.state not in FINISHED:
+                outcome.deduplicated += 1
+        if saved.state in LISTED:
+            job = self._keep_order(name, job, saved.place, fate)
         return job if fate in rules.RESTORED else None
+
+    def _keep_order(self, name: Queue, job: JobLine, ahead: str, fate: rules.Fate) -> JobLine:
+        """Place a job behind the nearest job ahead of it that will be in the list."""
+        left_out, ahead_of_left_out = self._left_out.get(name, (None, ""))
+        if ahead == left_out:
+            ahead = ahead_of_left_out
+        if job.state in LISTED and fate in (*rules.RESTORED, "present"):
+            return replace(job, place=ahead)
+        self._left_out[name] = (job.id, ahead)
+        return job
 
     def _knowledge(
         self, name: Queue, job: JobLine, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
         """Return what the server shows about a job, and the job in its last known state."""
         queue_events = self._events[name]
-        last, is_needed = queue_events.last(job.id), self._next_jobs.get((name, job.id))
+        last = queue_events.last(job.id)
         if verdict == "present":
             return rules.Knowledge("present"), job
-        if is_needed is False:
+
+        # None means that it is not the next job of a scheduler.
+        is_needed_by_scheduler = self._next_jobs.get((name, job.id))
+        # Its scheduler has moved on, or is not restored.
+        if is_needed_by_scheduler is False:
             return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
-        # The queue's own retention leaves no hash behind.
-        evidence = (
-            replace(queue_events.evidence, was_cleaned=True)
-            if verdict == "unplaced"
-            else queue_events.evidence
-        )
+
         job = rules.with_results(job, dict(self._results(name, job)))
         if self._part.record.accident:
             known, as_seen = self._judge_lost(job, last, verdict)
         else:
+            evidence = queue_events.evidence
+            # Retention leaves no hash behind, so it cannot explain this job.
+            if verdict == "unplaced":
+                evidence = replace(evidence, was_cleaned=True)
             known, as_seen = events.interpret(job, last, evidence)
-        if is_needed:
-            known, as_seen = (
-                replace(known, drives_scheduler=True, is_added_again=False),
-                replace(job, doubt=""),
-            )
+
+        # It returns in its saved state, whatever happened to it later.
+        if is_needed_by_scheduler:
+            known = replace(known, drives_scheduler=True, is_added_again=False)
+            as_seen = replace(job, doubt="")
         if verdict == "duplicate":
             known = replace(known, is_added_again=True)
         if verdict == "before":
@@ -362,7 +403,8 @@ class _Comparison:
             last = events.LastEvent(is_reused=last.is_reused)
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
-        known, job = events.interpret(job, last, events.Evidence(is_certain, True, noticed_ms))  # noqa: FBT003
+        evidence = events.Evidence(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)
+        known, job = events.interpret(job, last, evidence)
         if doubt == "reused":
             known = replace(known, is_added_again=True)
         elif doubt == "removed" or (doubt == "vanished" and not self._part.is_named):

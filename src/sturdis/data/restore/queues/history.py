@@ -1,5 +1,8 @@
 """Follows each job of one queue through the replication stream, and decides which are lost.
 
+The invariant: a job that a deletion takes out of its state gets a `Loss`. The loss stays open until
+the stream puts that job into a state again, or shows that the application added the same work.
+
 It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
 puts a job into a state names it, so its last such command says where it was when it was deleted.
 """
@@ -7,9 +10,6 @@ puts a job into a state names it, so its last such command says where it was whe
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Literal
-
-from msgspec import Struct, field
 
 from sturdis.access.bullmq.export_format import (
     LISTED,
@@ -26,19 +26,19 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.access.bullmq.rules import names_its_work
 from sturdis.data.archive.stream.loss.deletions import Kind
 from sturdis.data.archive.stream.parsing import DELETES, Write, members_of
+from sturdis.data.restore.queues.job_records import (
+    Fate,
+    Job,
+    Loss,
+    Scheduler,
+    Words,
+    scored_members,
+    update_hash,
+)
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import ONLY_OF_BULLMQ, RESERVED
 from sturdis.model.bullmq.layout import Role
 from sturdis.model.bullmq.queues import FINISHED
-
-Fate = Literal["lost", "removed", "back", "added again", "later", "vanished"]
-"""As in `rules.Fate`, with two differences.
-
-`back` also covers a job whose scheduler has moved on. `added again` means that the application
-added a job with the same custom id, or with the deduplication id of an unfinished lost job.
-"""
-
-Words = Sequence[bytes]
 
 _STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
     name.encode(): name for name in SCORED
@@ -49,48 +49,6 @@ _BULL = 2
 """The `major` of Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
 _NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
-
-
-class Job(Struct, gc=False):
-    """One job. Its content is the exported line plus the writes since."""
-
-    id: bytes
-    timestamp: bytes
-    source: int | None = None
-    """The caller's reference to its exported line; None if it was added later."""
-    state: str = ""
-    """Its last known state; empty while it is in no list or sorted set."""
-    score: bytes = b""
-    rank: float = 0
-    """For waiting jobs, the position in line, lowest first. For others, the creation order."""
-    writes: tuple[Words, ...] = ()
-    """Commands since the export. The key is replaced by its suffix, such as `logs`."""
-    undoes: "Loss | None" = None
-    """The earlier loss of this job, which counts as restored once the job is in a state again."""
-    deduplication_id: bytes = b""
-
-
-class Loss(Struct, gc=False):
-    """A job as it was when it was deleted."""
-
-    job: Job
-    fate: Fate
-    time_ms: int
-    was_locked: bool
-    """Whether a worker may have been running it."""
-    has_hash: bool
-    """Whether only its state was deleted, and its hash is still on the server."""
-    new_id: bytes = b""
-    """The id under which it was restored, if that differs from the original."""
-    is_of_gap: bool = False
-    """Whether it was lost during a gap in the archive, which began at `time_ms`."""
-
-
-class Scheduler(Struct):
-    """A member of `repeat`, with its template."""
-
-    next: bytes = b""
-    fields: dict[str, str] = field(default_factory=dict)
 
 
 class History:
@@ -106,7 +64,7 @@ class History:
         """Whether to record writes to jobs. Off after the last deletion, to save memory."""
         self.jobs: dict[bytes, Job] = {}
         self.losses: list[Loss] = []
-        self._open: dict[bytes, list[Loss]] = {}
+        self._losses_by_id: dict[bytes, list[Loss]] = {}
         self._deduplicated: dict[bytes, list[Loss]] = {}
         """The lost jobs that were still to run, by deduplication id."""
         self._schedulers: dict[bytes, Scheduler] = {}
@@ -128,9 +86,12 @@ class History:
         self.lost_unwritable: set[bytes] = set()
         """The ids of lost Bull jobs that collide with BullMQ's key names. Their data is unknown."""
         self.has_paused_list = False
-        self._counter = self.last_id = self.major = 0
-        self._first = self._last = self._loaded = 0
-        """The lowest and highest rank so far, and the highest before the last export."""
+        self.major = 0
+        self.last_id = 0
+        self._counter = 0
+        self._lowest_rank = 0
+        self._highest_rank = 0
+        self._rank_before_export = 0
 
     @property
     def has_lost(self) -> bool:
@@ -140,8 +101,13 @@ class History:
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
         """Reset the state to an export's lines, each given with a reference. Keeps the losses."""
         known = self.jobs
-        self.jobs, self._schedulers, self._settings, self._keys = {}, {}, {}, []
-        self._counter, self._loaded, self._deduplication = 0, self._last, {}
+        self.jobs = {}
+        self._schedulers = {}
+        self._settings = {}
+        self._keys = []
+        self._counter = 0
+        self._rank_before_export = self._highest_rank
+        self._deduplication = {}
         for reference, line in lines:
             match line:
                 case JobLine():
@@ -159,7 +125,8 @@ class History:
                         **line.settings,
                         **({"paused": "1"} if line.is_paused else {}),
                     }
-                    self._was_paused, self.major = line.is_paused, line.major or self.major
+                    self._was_paused = line.is_paused
+                    self.major = line.major or self.major
                     self._set_counter(line.last_id)
 
     def resume(
@@ -179,36 +146,43 @@ class History:
             went_back: Whether the queue is known to be in an earlier state than before the gap.
                 Otherwise what it lacks may have been finished or removed in the gap.
         """
-        jobs, schedulers, settings, keys = self.jobs, self._schedulers, self._settings, self._keys
-        deduplication = self._deduplication
+        old_jobs = self.jobs
+        old_schedulers = self._schedulers
+        old_settings = self._settings
+        old_keys = self._keys
+        old_deduplication = self._deduplication
         self.begin(lines())
-        gone = [job for job in jobs.values() if not _is_same(job, self.jobs.get(job.id))]
+
+        gone = [job for job in old_jobs.values() if not _is_same(job, self.jobs.get(job.id))]
         gone = [job for job in gone if job.id not in done]
-        went_back |= any(job.id.isdigit() and job.id in self.jobs for job in gone)
+        # A generated id is given out twice only if the counter fell.
+        if any(job.id.isdigit() and job.id in self.jobs for job in gone):
+            went_back = True
         fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
-        ended = {
-            name: scheduler
-            for name, scheduler in schedulers.items()
-            if name not in self._schedulers
-        }
-        for job in self._without_rescheduled(gone, schedulers):
-            self._lose(
-                job, Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
-            )
-        if fate == "lost":
-            self.lost_schedulers |= {
-                name: scheduler for name, scheduler in ended.items() if scheduler.next
-            }
-        else:
-            self.removed_schedulers.update(ended)
-        unset = {name: settings[name] for name in settings.keys() - self._settings.keys()}
+
+        for job in self._without_rescheduled(gone, old_schedulers):
+            loss = Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+            self._lose(job, loss)
+
+        gone_schedulers = [name for name in old_schedulers if name not in self._schedulers]
+        for name in gone_schedulers:
+            if fate != "lost":
+                self.removed_schedulers.add(name)
+            elif old_schedulers[name].next:
+                self.lost_schedulers[name] = old_schedulers[name]
+
+        # If the queue did not go back, the application has changed these itself.
+        gone_settings: set[str] = set()
         if went_back:
-            self.lost_settings |= unset
-            self.lost_keys += keys
-            self.lost_deduplication |= deduplication
-        if gone:  # load again, to match the new losses with jobs that are back
+            gone_settings = old_settings.keys() - self._settings.keys()
+            self.lost_settings |= {name: old_settings[name] for name in gone_settings}
+            self.lost_keys += old_keys
+            self.lost_deduplication |= old_deduplication
+
+        # Load the export again, to match the new losses with jobs that are already back.
+        if gone:
             self.begin(lines())
-        return fate == "lost" and bool(gone or ended or (went_back and unset))
+        return fate == "lost" and bool(gone or gone_schedulers or gone_settings)
 
     def keep_unwritable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
         """Record the current ids of Bull jobs that cannot be exported, such as `meta`.
@@ -236,7 +210,7 @@ class History:
         self.has_paused_list |= line.state == "paused"
         if line.state in LISTED:
             self._place(job, "active" if line.state == "active" else "waiting")
-            job.rank = self._loaded + line.rank
+            job.rank = self._rank_before_export + line.rank
         elif line.state != ORPHANED:
             self._place(job, line.state, to_bytes(line.place))
         if known and _is_same(job, known) and job.state == known.state:
@@ -255,14 +229,18 @@ class History:
                 self._write_deduplication(name, words)
 
     def _write_deduplication(self, name: bytes, words: Words) -> None:
-        key, options = words[1], words[3:]
+        key = words[1]
+        options = words[3:]
         owner, expires = self._deduplication.get(key, (b"", b"-1"))
         if name == b"PEXPIREAT":
             expires = words[2]
         elif b"PXAT" in options:
-            owner, expires = words[2], options[options.index(b"PXAT") + 1]
+            owner = words[2]
+            expires = options[options.index(b"PXAT") + 1]
         elif b"PX" not in options:  # before Redis 7 the stream does not say from when PX counts
-            owner, expires = words[2], expires if b"KEEPTTL" in options else b"-1"
+            owner = words[2]
+            if b"KEEPTTL" not in options:
+                expires = b"-1"
         self._deduplication[key] = (owner, expires)
         self.lost_deduplication.pop(key, None)
         if job := self.jobs.get(owner):
@@ -272,36 +250,55 @@ class History:
         self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
     ) -> None:
         """Apply a command or transaction that deletes jobs or keys, or flushes the database."""
-        fate: Fate = "lost" if kind != "remove" or self._undo_removals else "removed"
-        fate = fate if is_undone else "later"
+        fate: Fate = "lost"
+        if not is_undone:
+            fate = "later"
+        elif kind == "remove" and not self._undo_removals:
+            fate = "removed"
+
         deleted = [suffix for _db, name, words in writes if name in DELETES for suffix in words[1:]]
         if kind in ("flushall", "flushdb"):
             deleted = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
         keys = set(deleted)
         self.keep_unwritable(self._unwritable - keys, is_loss=fate == "lost")
-        gone = [*filter(None, (self.jobs.pop(suffix, None) for suffix in deleted))]
+        self._lose_jobs(kind, deleted, fate, time_ms)
+
+        schedulers = [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes)
+        for name in schedulers:
+            self._lose_scheduler(name, fate)
+        if b"meta" in keys or b"meta-paused" in keys:
+            self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
+        if b"id" in keys:
+            self._counter = 0
+        # A restored job brings its own deduplication key.
+        for key in keys & self._deduplication.keys():
+            del self._deduplication[key]
+        # The other writes release parents. If the children are restored, the parents must wait.
+        if fate != "lost":
+            self.write([write for write in writes if write[1] not in DELETES])
+
+    def _lose_jobs(self, kind: Kind, deleted: Sequence[bytes], fate: Fate, time_ms: int) -> None:
+        """Record the jobs whose hash or whose state is among the deleted keys."""
+        keys = set(deleted)
+        gone = [self.jobs.pop(suffix) for suffix in deleted if suffix in self.jobs]
+        # A DEL or a flush does not show whether a job had a lock, so assume that it had.
+        hides_locks = kind in ("del", "flushall", "flushdb")
         for job in gone:
-            was_locked = kind in ("del", "flushall", "flushdb") or job.id + b":lock" in keys
+            was_locked = hides_locks or job.id + b":lock" in keys
             self._lose(job, Loss(job, fate, time_ms, was_locked, has_hash=False))
-        unlinked = self._trimmed_with(gone) if kind == "drain" else []
+
+        # These jobs keep their hashes, but no worker will ever find them.
+        orphans = []
         if states := {_STATES[suffix] for suffix in keys & _STATES.keys()}:
-            unlinked = [job for job in self.jobs.values() if job.state in states]
-        for job in unlinked:
+            orphans = [job for job in self.jobs.values() if job.state in states]
+        elif kind == "drain":
+            orphans = self._trimmed_with(gone)
+        for job in orphans:
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
             self._lose(job, loss)
             self.jobs[job.id] = Job(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
-        for name in [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes):
-            self._lose_scheduler(name, fate)
-        if not keys.isdisjoint((b"meta", b"meta-paused")):
-            self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
-        if b"id" in keys:
-            self._counter = 0
-        for key in keys & self._deduplication.keys():  # a job that comes back has its own
-            del self._deduplication[key]
-        if fate != "lost":  # else a parent keeps waiting for its children, which come back
-            self.write([write for write in writes if write[1] not in DELETES])
 
     def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
         """Return the waiting jobs of schedulers that a drain has cut from the list.
@@ -319,10 +316,11 @@ class History:
     def _lose(self, job: Job, loss: Loss) -> None:
         if job.state:
             self.losses.append(loss)
-            self._open.setdefault(job.id, []).append(loss)
+            self._losses_by_id.setdefault(job.id, []).append(loss)
             if job.deduplication_id and job.state not in FINISHED:
                 self._deduplicated.setdefault(job.deduplication_id, []).append(loss)
         elif job.undoes:
+            # It had already lost its state, and now its hash is gone too.
             job.undoes.has_hash = False
 
     def _lose_scheduler(self, name: bytes, fate: Fate) -> None:
@@ -331,7 +329,8 @@ class History:
         if fate == "lost":
             self.lost_schedulers[name] = scheduler
         else:
-            self.removed_schedulers.update([name] if fate == "removed" else [])
+            if fate == "removed":
+                self.removed_schedulers.add(name)
             self._supersede(name, scheduler, fate)
 
     def _lose_settings(self, *, is_own_pause: bool, is_undone: bool) -> None:
@@ -342,7 +341,10 @@ class History:
             self.lost_settings |= self._settings
             self.lost_keys += self._keys
             self.lost_deduplication |= self._deduplication
-        self._settings, self._keys, self._was_paused, self._deduplication = {}, [], False, {}
+        self._settings = {}
+        self._keys = []
+        self._was_paused = False
+        self._deduplication = {}
 
     def _forget(self, suffix: bytes) -> None:
         self._unwritable.discard(suffix)
@@ -363,7 +365,8 @@ class History:
         if suffix in ONLY_OF_BULLMQ and name in _HASH_WRITES and b"timestamp" in words[2::2]:
             self._unwritable.add(suffix)
         elif state := _STATES.get(suffix):
-            self.has_paused_list |= b"paused" in words[1 : 3 if name == b"RENAME" else 2]
+            if suffix == b"paused" or (name == b"RENAME" and b"paused" in words[2:3]):
+                self.has_paused_list = True
             self._write_state(state, name, words)
         elif suffix == b"id" and name in (b"INCR", b"INCRBY", b"SET"):
             number = int(words[-1]) if words[-1].isdigit() else 1
@@ -407,14 +410,19 @@ class History:
         elif name in (b"LPUSH", b"RPUSH", b"LINSERT"):
             for job in filter(None, map(self.jobs.get, members_of(name, words))):
                 self._place(job, state)
+                # Workers take jobs from the right end, so further left means later.
                 if name == b"RPUSH":
-                    job.rank = self._first = self._first - 1
+                    self._lowest_rank -= 1
+                    job.rank = self._lowest_rank
                 elif name == b"LINSERT" and (pivot := self.jobs.get(words[3])):
-                    job.rank = pivot.rank + (words[2].upper() == b"BEFORE") - 0.5
+                    is_later = words[2].upper() == b"BEFORE"
+                    job.rank = pivot.rank + (0.5 if is_later else -0.5)
 
     def _write_job(self, name: bytes, words: Words) -> None:
-        suffix, names = words[1], words[2::2] if name in _HASH_WRITES else ()
-        job, part = self.jobs.get(suffix), b""
+        suffix = words[1]
+        names = words[2::2] if name in _HASH_WRITES else ()
+        job = self.jobs.get(suffix)
+        part = b""
         # Some keys of a queue, such as `limiter`, are legal ids where the queue does not use them.
         if b"timestamp" in names and (
             suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NEVER_JOBS
@@ -425,46 +433,60 @@ class History:
         elif job and b"processedOn" in names:
             self._place(job, "active")
         elif job is None:
+            # The key may be a part of a job, such as `ID:logs`.
             owner, _colon, part = suffix.rpartition(b":")
             job = self.jobs.get(owner) if to_text(part) in layout.JOB_PARTS else None
         if job and not part and b"deid" in names:
             job.deduplication_id = words[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
         if job:
-            job.writes += ((name, part, *words[2:]),) if self.keeps_content else ()
-        elif suffix.startswith(layout.SCHEDULED) and (
-            scheduler := self._schedulers.get(suffix[7:])
-        ):
-            update_hash(scheduler.fields, name, words)
+            if self.keeps_content:
+                job.writes += ((name, part, *words[2:]),)
+        elif suffix.startswith(layout.SCHEDULED):
+            scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED))
+            if scheduler:
+                update_hash(scheduler.fields, name, words)
 
     def _create(self, name: bytes, timestamp: bytes) -> Job:
-        self._last += 1
-        job = self.jobs[name] = Job(name, timestamp, rank=self._last)
+        self._highest_rank += 1
+        job = self.jobs[name] = Job(name, timestamp, rank=self._highest_rank)
         saved_id = name.removesuffix(b"-" + timestamp)  # as `--new-ids` names it
-        open_losses = [loss for job_id in {name, saved_id} for loss in self._open.get(job_id, ())]
+        open_losses = [
+            loss for job_id in {name, saved_id} for loss in self._losses_by_id.get(job_id, ())
+        ]
         for loss in open_losses:
             if loss.fate == "back":
                 continue
             if loss.job.timestamp == timestamp:
-                job.undoes, loss.new_id = loss, b"" if name == loss.job.id else name
+                # A restore is writing the lost job. It is back once it has a state.
+                job.undoes = loss
+                loss.new_id = b"" if name == loss.job.id else name
             elif loss.fate == "lost" and name == loss.job.id and names_its_work(to_text(name)):
+                # The application has added the same work.
                 loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
         return job
 
     def _replace_duplicates(self, job: Job, before_ms: float = math.inf) -> None:
         """Mark lost jobs as added again if a new job has their deduplication id."""
-        for loss in () if job.undoes else self._deduplicated.get(job.deduplication_id, ()):
+        if job.undoes:
+            return
+        for loss in self._deduplicated.get(job.deduplication_id, ()):
             if loss.fate == "lost" and loss.time_ms <= before_ms:
                 loss.fate = "added again"
 
     def _place(self, job: Job, state: str, score: bytes = b"") -> None:
-        if job.undoes:
-            if job.undoes.has_hash and job.source is None and not job.undoes.new_id:
-                job.source, job.writes = job.undoes.job.source, job.undoes.job.writes + job.writes
-            job.undoes.fate, job.undoes = "back", None
-        job.state, job.score = state, score
+        if loss := job.undoes:
+            # The hash survived, so the restore did not write the job's content again.
+            if loss.has_hash and job.source is None and not loss.new_id:
+                job.source = loss.job.source
+                job.writes = loss.job.writes + job.writes
+            loss.fate = "back"
+            job.undoes = None
+        job.state = state
+        job.score = score
         if state == "waiting":
-            job.rank = self._last = self._last + 1
+            self._highest_rank += 1
+            job.rank = self._highest_rank
 
     def _schedule(self, name: bytes, due: bytes) -> None:
         scheduler = self._schedulers.setdefault(name, Scheduler())
@@ -476,13 +498,16 @@ class History:
 
     def _supersede(self, name: bytes, scheduler: Scheduler, fate: Fate) -> None:
         """Drop a scheduler's lost next job, which would run in addition to its successor."""
-        for job in layout.next_job_ids(name, int(float(scheduler.next))) if self._open else ():
-            for loss in self._open.get(job, ()):
+        if not self._losses_by_id:
+            return
+        for job in layout.next_job_ids(name, int(float(scheduler.next))):
+            for loss in self._losses_by_id.get(job, ()):
                 if loss.fate == "lost":
                     loss.fate = fate
 
     def _set_counter(self, value: int) -> None:
-        self._counter, self.last_id = value, max(self.last_id, value)
+        self._counter = value
+        self.last_id = max(self.last_id, value)
 
 
 def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
@@ -495,22 +520,3 @@ def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
 
 def _is_same(job: Job, other: Job | None) -> bool:
     return other is not None and other.timestamp == job.timestamp
-
-
-def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
-    """Return the members of a ZADD with their scores, whatever flags precede them."""
-    flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
-    start = next(index for index in range(2, len(words)) if words[index].upper() not in flags)
-    return zip(words[start + 1 :: 2], words[start::2], strict=True)
-
-
-def update_hash(fields: dict[str, str], name: bytes, words: Words) -> None:
-    """Apply a command to the fields of a hash."""
-    texts = [*map(to_text, words[2:])]
-    if name in (*_HASH_WRITES, b"HSETNX"):  # HSETNX replicates only if it has set the field
-        fields.update(zip(texts[::2], texts[1::2], strict=True))
-    elif name == b"HINCRBY":
-        fields[texts[0]] = str(int(fields.get(texts[0], 0)) + int(texts[1]))
-    elif name == b"HDEL":
-        for text in texts:
-            fields.pop(text, None)

@@ -18,17 +18,14 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.access.bullmq.rules import Policy
-from sturdis.data.restore.queues.history import (
-    History,
-    Job,
-    Loss,
-    Words,
-    scored_members,
-    update_hash,
-)
+from sturdis.data.restore.queues.history import History
+from sturdis.data.restore.queues.job_records import Job, Loss, Words, scored_members, update_hash
 from sturdis.data.restore.queues.outcomes import Outcome
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import Queue
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 Load = Callable[[int], QueuePart]
 """Returns the exported line for a reference that was passed to `History.begin`."""
@@ -38,7 +35,9 @@ class LostJobs:
     """Decides which of a queue's lost jobs are restored, and builds their export lines."""
 
     def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
-        self.queue, self.history, self._policy = queue, history, policy
+        self.queue = queue
+        self.history = history
+        self._policy = policy
         wanted = ("lost", "added again") if policy.new_ids else ("lost",)
         self._newest = {loss.job.id: loss for loss in history.losses if loss.fate in wanted}
         self._next_jobs = {
@@ -53,11 +52,13 @@ class LostJobs:
         self.reused: list[Loss] = []
         """Left out, since the application has added the same work again."""
         for loss in history.losses:
-            self.outcome.count(to_text(loss.job.id), fate := self.fate_of(loss))
+            fate = self.fate_of(loss)
+            self.outcome.count(to_text(loss.job.id), fate)
             if fate in rules.RESTORED:
                 self.restored.append(loss)
             elif fate == "reused":
                 self.reused.append(loss)
+        logger.debug("%s: jobs by fate: %s", queue, dict(self.outcome.jobs))
 
     @property
     def is_empty(self) -> bool:
@@ -69,6 +70,7 @@ class LostJobs:
         job = loss.job
         if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
             return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
+        # Lost jobs with the same custom id are the same work, so only the newest is restored.
         is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
         known = rules.Knowledge(
             is_added_again=loss.fate == "added again" or is_older,
@@ -83,7 +85,8 @@ class LostJobs:
 
     def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
         """Yield the lines of an export named `file`, with children before their parents."""
-        history, queue = self.history, self.queue
+        history = self.history
+        queue = self.queue
         common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
         common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
         empty = JobLine(state="", id="", fields={}, place="", **common)
@@ -119,7 +122,10 @@ class LostJobs:
 
     def _id(self, loss: Loss) -> str:
         job = loss.job
-        return to_text(job.id if self._newest[job.id] is loss else job.id + b"-" + job.timestamp)
+        # Of several lost jobs with one id, only the newest can keep it.
+        if self._newest[job.id] is loss:
+            return to_text(job.id)
+        return to_text(job.id + b"-" + job.timestamp)
 
     def _jobs_ahead(self) -> dict[int, str]:
         """Map `id(loss)` of each job restored as waiting to the id of the job ahead of it."""
@@ -134,9 +140,11 @@ class LostJobs:
         return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
 
     def _placed(self, line: JobLine, loss: Loss, ahead: Mapping[int, str]) -> JobLine:
-        state, place = loss.job.state, ahead.get(id(loss), to_text(loss.job.score))
-        if state == "waiting" and self.history.has_paused_list:
-            state = "paused" if "paused" in self.history.lost_settings else state
+        state = loss.job.state
+        place = ahead.get(id(loss), to_text(loss.job.score))
+        is_paused = "paused" in self.history.lost_settings
+        if state == "waiting" and is_paused and self.history.has_paused_list:
+            state = "paused"
         line = replace(line, state=state, place=place)
         return rules.returning(line, self.fate_of(loss), loss.time_ms)
 
@@ -145,14 +153,18 @@ def _file_order(loss: Loss) -> tuple[bool, float]:
     """Sort key that puts children before parents, although a flow is added parent first."""
     job = loss.job
     is_parent = job.state == "waiting-children"
-    return is_parent, -job.rank if is_parent and job.source is None else job.rank
+    # An export already has its parents in that order.
+    if is_parent and job.source is None:
+        return True, -job.rank
+    return is_parent, job.rank
 
 
 def _with_writes(line: JobLine, job: Job) -> JobLine:
     """Return the content of a job after the writes that followed its export."""
     if not job.writes:
         return line
-    logs, deduplication = list(line.logs), line.deduplication
+    logs = list(line.logs)
+    deduplication = line.deduplication
     parts = {b"": dict(line.fields), b"dependencies": dict.fromkeys(line.dependencies, "")}
     for name in layout.ENDED_CHILDREN:
         pairs = getattr(line, name)

@@ -25,7 +25,7 @@ from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import AtTime
 from sturdis.data.restore.queues import stream
 from sturdis.data.restore.queues.accidents import Restart
-from sturdis.data.restore.queues.history import Loss
+from sturdis.data.restore.queues.job_records import Loss
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import Found
 from sturdis.model.bullmq.queues import Queue

@@ -135,7 +135,8 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
 def _await_archiver(store: Store, table: JobTable, server: Paired) -> tuple[bool, Coverage]:
     """Replay the journal up to the server's present state. Return whether it got there."""
     names = _replay_new(store, table)
-    compared_ms, states = clock.now_ms(), _states(table, server)
+    compared_ms = clock.now_ms()
+    states = _states(table, server)
     last_ms = segments.time_of(max(names, default=""))
     last_ms = last_ms or (table.base.time_ms if table.base.is_journaled else 0)
     is_running = (
@@ -164,7 +165,8 @@ def _see_now(
     store: Store, table: JobTable, server: Paired, coverage: Coverage
 ) -> tuple[Mapping[Queue, QueueState], Coverage]:
     """Bring a table up to date from the server. Return its queues, and the completed coverage."""
-    states, journal_step = _states(table, server), table.step
+    states = _states(table, server)
+    journal_step = table.step
     for name, entry in table.entries.items():
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
@@ -186,7 +188,8 @@ def _see_now(
 
 def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
     """Wait for the ends of Bull's missing jobs. Return the queues that the journal covers."""
-    seen_at, stored = time.monotonic(), len(table.segments)
+    seen_at = time.monotonic()
+    stored = len(table.segments)
 
     def has_bull_caught_up() -> bool:
         is_later = len(table.segments) > stored and time.monotonic() > seen_at + BULL_LAG_SECONDS

@@ -1,9 +1,16 @@
-"""Groups the jobs that are missing from the server by the accident that took them."""
+"""Groups the jobs that are missing from a queue by what deleted them.
+
+The invariant: a missing job ends up in at most one group. If it may have run or may have been
+removed on purpose, it carries a doubt, which decides whether a restore includes it by default.
+
+There are two steps. First, each job gets a `Cause` from its own events. Then the queue as a whole
+decides which `Kind` of deletion each cause was. For example, one job that vanished without an event
+proves little, but many of them with no older job left are a drain.
+"""
 
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -12,9 +19,12 @@ from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.data.archive.exports.ledger import verdicts
 from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.verdicts import Absence, Cause, Gap, Kind, Silence
+from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
 from sturdis.data.archive.exports.records import Progress
 from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 TEMPORARY_MS = 600_000
 """The age up to which a queue may be a temporary one."""
@@ -53,7 +63,7 @@ class MissingJobs:
     noticed_ms: int = 0
 
     def merge(self, other: "MissingJobs") -> None:
-        """Add the jobs of another share."""
+        """Add the jobs of another group."""
         self.doubts |= other.doubts
         self.lost += other.lost
         self.restored += other.restored
@@ -75,57 +85,90 @@ class _Row(NamedTuple):
     mark: str
 
 
+@dataclass
+class _Causes:
+    """The missing jobs of a queue, grouped by how each one disappeared."""
+
+    groups: dict[Cause, MissingJobs] = field(default_factory=lambda: defaultdict(MissingJobs))
+    finished_gone: int = 0
+    """Finished jobs that are gone, whether by retention or by `clean`."""
+    newest_silent: int = 0
+    """The serial number of the newest job that vanished without an event."""
+
+    def of(self, cause: Cause) -> MissingJobs:
+        """Return the group of a cause, without creating it."""
+        return self.groups.get(cause, MissingJobs())
+
+
 def missing_jobs(
-    table: JobTable, entry: QueueEntry, context: ServerEvidence
+    table: JobTable, entry: QueueEntry, server: ServerEvidence
 ) -> Mapping[Kind, MissingJobs]:
-    """Return the jobs of a queue that are gone without having completed, by accident."""
-    by_cause: dict[Cause, MissingJobs] = defaultdict(MissingJobs)
-    finished_gone, youngest = entry.passed, 0
-    worked_off = _worked_off(table, entry, context) if context.reset == "obliterate" else set()
+    """Return the jobs of a queue that are gone without having completed, by kind of deletion."""
+    causes = _group_by_cause(table, entry, server)
+    kinds = _kinds_of_causes(table, entry, server, causes)
+    logger.debug("%s: gaps in the events: %s", entry.name, entry.gaps or "none")
+    for cause, group in causes.groups.items():
+        logger.debug(
+            "%s: missing=%d lost=%d restored=%d without_data=%d cause=%s kind=%s",
+            entry.name, len(group.doubts), group.lost, group.restored, group.unsaved, cause,
+            kinds[cause] or "unknown",
+        )  # fmt: skip
+    return _group_by_kind(causes.groups, kinds)
+
+
+def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) -> _Causes:
+    causes = _Causes(finished_gone=entry.passed)
+    harmless_deletions = _deletions_of_emptied_queue(table, entry, server)
     for row in _absent(table, entry):
-        accident = verdicts.accident_after(row.step, entry.gaps)
-        job = table.job(entry, row.serial) if row.state != "completed" or not row.step else None
+        job = _saved_job(table, entry, row)
         if row.state in FINISHED:
-            finished_gone += 1
-            if job and (cause := _cause_of_finished(row, job, entry)):
-                by_cause[cause].doubts[row.serial] = "removed" if row.is_removed else ""
-                is_in_bulk = cause in ("reset", "rollback", "cleaned")
-                by_cause[cause].offered += is_in_bulk and row.state == "failed"
+            causes.finished_gone += 1
+            if job:
+                _add_finished(causes, row, job, entry)
             continue
-        is_due = not (
-            job and job.state == "delayed" and float(job.place) / DELAY_UNIT > context.now_ms
-        )
-        absence = Absence(row.step, is_due, row.presence == "unplaced", row.is_removed)
-        cause, may_have_run = verdicts.judge(absence, entry.gaps)
-        if row.presence == "traceless":
-            cause = "traceless"
-        elif row.mark and cause == "unseen":  # somebody has taken it for lost, and restored it
-            cause = "silent"
-        share = by_cause[cause]
-        if accident:
-            share.noticed_ms = accident.time_ms
+
+        cause, may_have_run = _cause_of_unfinished(row, job, entry, server.now_ms)
+        group = causes.groups[cause]
+        deletion = verdicts.accident_after(row.step, entry.gaps)
+        if deletion:
+            group.noticed_ms = deletion.time_ms
+
         if job is None:
-            share.unsaved += cause not in ("removed", "unseen")
-        elif cause == "reset" and accident in worked_off:
-            share.doubts[row.serial] = "vanished"
-            share.offered += 1
+            # Its data was never read, so it can only be counted.
+            if cause not in ("removed", "unseen"):
+                group.unsaved += 1
+        elif cause == "reset" and deletion in harmless_deletions:
+            # It has probably run. It can be restored on request, but raises no alert.
+            group.doubts[row.serial] = "vanished"
+            group.offered += 1
         else:
-            _add_unfinished(share, row, job, entry, cause, may_have_run=may_have_run)
-            youngest = max(youngest, row.serial) if cause == "silent" else youngest
-    return _by_kind(table, entry, context, by_cause, finished_gone=finished_gone, youngest=youngest)
+            _add_unfinished(group, row, job, entry, cause, may_have_run=may_have_run)
+            if cause == "silent":
+                causes.newest_silent = max(causes.newest_silent, row.serial)
+    return causes
 
 
-def _worked_off(table: JobTable, entry: QueueEntry, context: ServerEvidence) -> set[Gap]:
-    """Return the deletions of a queue before which all its jobs may have ended unseen."""
-    deletions, since = set(), -1
+def _deletions_of_emptied_queue(
+    table: JobTable, entry: QueueEntry, server: ServerEvidence
+) -> set[Gap]:
+    """Return the obliterates before which workers may have finished all of the queue's jobs."""
+    if server.reset != "obliterate" or entry.is_bull:
+        return set()
+    deletions = set()
+    previous_step = -1
     condition = f"NOT is_removed AND state NOT IN {OVER} AND step BETWEEN ? AND ? GROUP BY state"
-    for gap in (gap for gap in entry.gaps if gap.took_jobs and not entry.is_bull):
-        unfinished = dict(table.select(entry, "state, count(*)", condition, since, gap.step))
-        # The server's count includes retries in all queues, so it must not excuse a lasting one.
-        is_new = since > 0 or gap.time_ms - entry.created_ms < TEMPORARY_MS
-        if verdicts.may_have_finished(unfinished, gap, (context.removals or 0) if is_new else 0):
+    for gap in entry.gaps:
+        if not gap.took_jobs:
+            continue
+        counts = table.select(entry, "state, count(*)", condition, previous_step, gap.step)
+        # The server's count includes retries in all queues, so it only excuses a temporary queue.
+        unseen_ends = 0
+        was_deleted_before = previous_step > 0
+        if was_deleted_before or gap.time_ms - entry.created_ms < TEMPORARY_MS:
+            unseen_ends = server.removals or 0
+        if verdicts.may_have_finished(dict(counts), gap, unseen_ends):
             deletions.add(gap)
-        since = gap.step
+        previous_step = gap.step
     return deletions
 
 
@@ -137,24 +180,71 @@ def _absent(table: JobTable, entry: QueueEntry) -> Iterator[_Row]:
     return map(_Row._make, table.select(entry, ", ".join(_Row._fields), condition))
 
 
+def _saved_job(table: JobTable, entry: QueueEntry, row: _Row) -> JobLine | None:
+    # A job that completed after the export is never restored.
+    if row.state == "completed" and row.step:
+        return None
+    return table.job(entry, row.serial)
+
+
+def _add_finished(causes: _Causes, row: _Row, job: JobLine, entry: QueueEntry) -> None:
+    cause = _cause_of_finished(row, job, entry)
+    if cause is None:
+        return
+    group = causes.groups[cause]
+    group.doubts[row.serial] = "removed" if row.is_removed else ""
+    # Somebody may still want to retry failed jobs that were deleted in bulk.
+    if row.state == "failed" and cause in ("reset", "rollback", "cleaned"):
+        group.offered += 1
+
+
 def _cause_of_finished(row: _Row, job: JobLine, entry: QueueEntry) -> Cause | None:
     """Return why a finished job is gone; None if the queue's retention removed it."""
     if row.is_removed:
         return "removed"
     if row.presence == "unplaced":
         return "unplaced"
-    with suppress(ValueError, AttributeError):
-        if row.step and json.loads(job.fields.get("opts", "{}")).get("removeOnFail") is True:
-            return None
-    if accident := verdicts.accident_after(row.step, entry.gaps):
-        return "reset" if accident.kind == "reset" else "rollback"
+    # It failed after the export, and BullMQ deleted it right then.
+    if row.step and _is_removed_on_fail(job):
+        return None
+    if deletion := verdicts.accident_after(row.step, entry.gaps):
+        return deletion.cause
     if entry.cleaned:
         return "cleaned"
-    return "unseen" if any(gap.step > row.step for gap in entry.gaps) else None
+    if any(gap.step > row.step for gap in entry.gaps):
+        return "unseen"
+    return None
+
+
+def _is_removed_on_fail(job: JobLine) -> bool:
+    try:
+        return json.loads(job.fields.get("opts", "{}")).get("removeOnFail") is True
+    except (ValueError, AttributeError):
+        return False
+
+
+def _cause_of_unfinished(
+    row: _Row, job: JobLine | None, entry: QueueEntry, now_ms: int
+) -> tuple[Cause, bool]:
+    """Return how an unfinished job disappeared, and whether it may have run first."""
+    is_still_delayed = job and job.state == "delayed" and float(job.place) / DELAY_UNIT > now_ms
+    absence = Absence(
+        row.step,
+        is_due=not is_still_delayed,
+        has_hash=row.presence == "unplaced",
+        is_removed=row.is_removed,
+    )
+    cause, may_have_run = verdicts.judge(absence, entry.gaps)
+    if row.presence == "traceless":
+        return "traceless", may_have_run
+    # Somebody has already decided that it was lost, and restored it.
+    if row.mark and cause == "unseen":
+        return "silent", may_have_run
+    return cause, may_have_run
 
 
 def _add_unfinished(
-    share: MissingJobs,
+    group: MissingJobs,
     row: _Row,
     job: JobLine,
     entry: QueueEntry,
@@ -162,97 +252,179 @@ def _add_unfinished(
     *,
     may_have_run: bool,
 ) -> None:
-    took_queue = cause in ("reset", "rollback")
-    has_successor = row.scheduler in entry.present_schedulers
-    # A scheduler's job can be replaced without an event, which only the journal then records.
-    is_followed = cause == "silent" and not (entry.gaps or entry.is_bull)
-    if row.scheduler and has_successor and not (took_queue or is_followed or cause == "unplaced"):
+    if _may_be_rescheduled(row, entry, cause):
         return
-    is_reused = row.is_displaced and not row.scheduler and not has_generated_id(job)
     if cause == "removed":
-        share.doubts[row.serial] = "removed"
-    elif is_reused and not row.mark:
-        share.doubts[row.serial] = "reused"
-    else:
-        share.doubts[row.serial] = "may_have_run" if may_have_run else ""
-        # So its absence alone is no loss.
-        is_lost = not has_successor if took_queue else entry.has_evictions
-        if cause != "unseen" and (is_lost or not row.scheduler):
-            share.lost += 1
-            share.delayed += job.state == "delayed"
-            share.parents += job.state == "waiting-children"
-            is_back = row.presence == "present" or row.mark == "replaced"
-            was_unseen = any(gap.is_blind for gap in entry.gaps if not gap.took_jobs)
-            share.restored += is_back or bool(row.mark and (was_unseen or entry.is_bull))
+        group.doubts[row.serial] = "removed"
+        return
+    # A newer job with the same custom id is the same work.
+    is_added_again = row.is_displaced and not row.scheduler and not has_generated_id(job)
+    if is_added_again and not row.mark:
+        group.doubts[row.serial] = "reused"
+        return
+
+    group.doubts[row.serial] = "may_have_run" if may_have_run else ""
+    if not _counts_as_lost(row, entry, cause):
+        return
+    group.lost += 1
+    if job.state == "delayed":
+        group.delayed += 1
+    if job.state == "waiting-children":
+        group.parents += 1
+    if _is_restored(row, entry):
+        group.restored += 1
 
 
-def _by_kind(
-    table: JobTable,
-    entry: QueueEntry,
-    context: ServerEvidence,
-    by_cause: Mapping[Cause, MissingJobs],
-    *,
-    finished_gone: int,
-    youngest: int,
-) -> Mapping[Kind, MissingJobs]:
+def _may_be_rescheduled(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
+    """Return whether a scheduler may have replaced this job, which BullMQ does without an event."""
+    if not row.scheduler or row.scheduler not in entry.present_schedulers:
+        return False
+    # Something else is known to have deleted it.
+    if cause in ("reset", "rollback", "unplaced"):
+        return False
+    # A complete journal would have recorded the replacement.
+    is_journal_complete = not entry.gaps and not entry.is_bull
+    return not (cause == "silent" and is_journal_complete)
+
+
+def _counts_as_lost(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
+    # It was due during a gap, so it has probably run.
+    if cause == "unseen":
+        return False
+    if not row.scheduler:
+        return True
+    # A scheduler's job is lost with its queue, unless the application added the scheduler again.
+    if cause in ("reset", "rollback"):
+        return row.scheduler not in entry.present_schedulers
+    # Otherwise its absence is normal, unless the server has evicted keys.
+    return entry.has_evictions
+
+
+def _is_restored(row: _Row, entry: QueueEntry) -> bool:
+    if row.presence == "present" or row.mark == "replaced":
+        return True
+    if not row.mark:
+        return False
+    # It was restored and is gone again. That is fine if it can have run without our seeing it.
+    return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.took_jobs)
+
+
+def _kinds_of_causes(
+    table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes
+) -> dict[Cause, Kind]:
+    """Decide which kind of deletion each cause was. A drain adds the unseen jobs to the lost."""
+    unseen = causes.of("unseen")
+    due_in_gap = Counter(unseen.doubts.values())["may_have_run"]
     kinds: dict[Cause, Kind] = {
-        "reset": context.reset, "rollback": "rollback", "unplaced": "del", "cleaned": "clean",
-        "removed": "remove", "unseen": "", "silent": "", "traceless": "",
-    }  # fmt: skip
-    silent, unseen = by_cause.get("silent", MissingJobs()), by_cause.get("unseen", MissingJobs())
-    vanished = Counter(unseen.doubts.values())["may_have_run"]
-    outnumber_events = _has_fewer_events(entry, context.progress, silent.lost + vanished)
-    if silent.lost or outnumber_events:
-        older = f"presence = 'present' AND mark = '' AND state NOT IN {OVER} AND serial < ?"
-        states = "SELECT state FROM jobs WHERE serial = ?"
-        condition = f"{older} AND scheduler IS NULL AND state IN ({states}) LIMIT 1"
-        silence = Silence(
-            jobs=silent.lost + vanished * outnumber_events,
-            has_older_survivor=bool(
-                table.select(entry, "1", condition, youngest, youngest).fetchone()
-            ),
-            hides_removals=entry.is_bull or any(gap.is_blind for gap in entry.gaps),
-            cleaned=entry.cleaned and entry.cleaned + silent.parents,
-            finished_gone=finished_gone,
-            has_evictions=entry.has_evictions,
-            outnumber_events=outnumber_events,
-            # `empty` leaves the hashes of delayed jobs, and deletes its lists whole.
-            may_be_clean=entry.is_bull
-            and (context.removals is None or silent.lost - silent.delayed <= context.removals),
-        )
-        kinds["silent"] = verdicts.explain(silence)
-    if entry.is_bull and by_cause.get("unplaced", MissingJobs()).lost:
-        kinds["unplaced"] = kinds["silent"] = "drain"  # `empty` leaves the hashes of delayed jobs
-    if kinds["silent"] == "drain":  # which also takes the jobs that were due, unless they had run
-        kinds["unplaced"] = kinds["unseen"] = "drain"
-        unseen.lost = vanished
-    # Bull's messages do not say on which side of a deletion they were published.
-    if entry.is_bull and (accident := verdicts.accident_after(-1, entry.gaps)):
-        kinds["silent"] = kinds["unplaced"] = kinds["unseen"] = (
-            context.reset if accident.kind == "reset" else "rollback"
-        )
-    return _regrouped(by_cause, kinds)
+        "reset": server.reset,
+        "rollback": "rollback",
+        "unplaced": "del",
+        "cleaned": "clean",
+        "removed": "remove",
+        "silent": _kind_of_silent(table, entry, server, causes, due_in_gap),
+        "unseen": UNKNOWN,
+        "traceless": UNKNOWN,
+    }
+
+    # Bull's `empty` leaves the hashes of delayed jobs behind.
+    if entry.is_bull and causes.of("unplaced").lost:
+        kinds["silent"] = "drain"
+
+    # A drain also takes the jobs that were due during a gap, unless they had already run.
+    if kinds["silent"] == "drain":
+        kinds["unplaced"] = "drain"
+        kinds["unseen"] = "drain"
+        unseen.lost = due_in_gap
+
+    # Bull's messages do not say whether they were published before or after a deletion.
+    # So the deletion explains every job that has no better explanation.
+    first_deletion = verdicts.accident_after(-1, entry.gaps)
+    if entry.is_bull and first_deletion:
+        kind = kinds[first_deletion.cause]
+        kinds["silent"] = kind
+        kinds["unplaced"] = kind
+        kinds["unseen"] = kind
+    return kinds
 
 
-def _regrouped(
-    by_cause: Mapping[Cause, MissingJobs], kinds: Mapping[Cause, Kind]
-) -> dict[Kind, MissingJobs]:
-    """Merge the shares of the causes that turned out to be of one kind."""
-    by_kind: dict[Kind, MissingJobs] = defaultdict(MissingJobs)
-    for cause, share in by_cause.items():
-        if kinds[cause] in ("", "remove") and cause != "removed":
-            doubt: Doubt = "removed" if kinds[cause] else "vanished"
-            share.doubts = {
-                serial: "reused" if was == "reused" else doubt
-                for serial, was in share.doubts.items()
-            }
-        by_kind[kinds[cause]].merge(share)
-    return {kind: share for kind, share in by_kind.items() if share.doubts}
+def _kind_of_silent(
+    table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes, due_in_gap: int
+) -> Kind:
+    """Return what deleted the jobs that vanished without an event."""
+    silent = causes.of("silent")
+    jobs = silent.lost
+
+    # Every run writes events. If there were too few, the jobs of a gap cannot all have run.
+    outnumber_events = _has_fewer_events(entry, server.progress, silent.lost + due_in_gap)
+    if outnumber_events:
+        jobs += due_in_gap
+    elif not jobs:
+        return UNKNOWN
+
+    # `clean` removes parents too, but leaves them out of its count.
+    cleaned = entry.cleaned
+    if cleaned:
+        cleaned += silent.parents
+
+    silence = Silence(
+        jobs=jobs,
+        has_older_survivor=_has_older_survivor(table, entry, causes.newest_silent),
+        hides_removals=entry.is_bull or any(gap.is_blind for gap in entry.gaps),
+        cleaned=cleaned,
+        finished_gone=causes.finished_gone,
+        has_evictions=entry.has_evictions,
+        outnumber_events=outnumber_events,
+        may_be_clean=entry.is_bull and _may_have_left_one_by_one(silent, server),
+    )
+    logger.debug("%s: jobs vanished without an event: %s", entry.name, silence)
+    return verdicts.explain(silence)
+
+
+def _has_older_survivor(table: JobTable, entry: QueueEntry, serial: int) -> bool:
+    """Return whether the server still has an older job in the same state as this one."""
+    is_older = f"presence = 'present' AND mark = '' AND state NOT IN {OVER} AND serial < ?"
+    has_same_state = "state IN (SELECT state FROM jobs WHERE serial = ?)"
+    condition = f"{is_older} AND scheduler IS NULL AND {has_same_state} LIMIT 1"
+    return table.select(entry, "1", condition, serial, serial).fetchone() is not None
+
+
+def _may_have_left_one_by_one(silent: MissingJobs, server: ServerEvidence) -> bool:
+    """Distinguish Bull's `clean`, which removes single jobs, from `empty`, which deletes lists."""
+    if server.removals is None:
+        return True
+    return silent.lost - silent.delayed <= server.removals
 
 
 def _has_fewer_events(entry: QueueEntry, now: Progress | None, gone: int) -> bool:
     """Return whether more jobs vanished in a gap than there were events since the export."""
-    before = entry.exported.before.events_added if entry.exported else None
-    if not entry.gaps or now is None or now.events_added is None or before is None:
+    if not entry.gaps or entry.exported is None or now is None:
         return False
-    return not any(gap.took_jobs for gap in entry.gaps) and gone > now.events_added - before
+    # A deletion or rollback resets the event counter.
+    if any(gap.took_jobs for gap in entry.gaps):
+        return False
+    events_before = entry.exported.before.events_added
+    if events_before is None or now.events_added is None:
+        return False
+    return gone > now.events_added - events_before
+
+
+def _group_by_kind(
+    groups: Mapping[Cause, MissingJobs], kinds: Mapping[Cause, Kind]
+) -> dict[Kind, MissingJobs]:
+    """Merge the groups of the causes that turned out to be of one kind."""
+    by_kind: dict[Kind, MissingJobs] = defaultdict(MissingJobs)
+    for cause, group in groups.items():
+        kind = kinds[cause]
+        # Without evidence of a bulk deletion, jobs are restored only on request.
+        if kind == UNKNOWN:
+            _doubt_all(group, "vanished")
+        elif kind == "remove":
+            _doubt_all(group, "removed")
+        by_kind[kind].merge(group)
+    return {kind: group for kind, group in by_kind.items() if group.doubts}
+
+
+def _doubt_all(group: MissingJobs, doubt: Doubt) -> None:
+    for serial, earlier_doubt in group.doubts.items():
+        if earlier_doubt != "reused":
+            group.doubts[serial] = doubt

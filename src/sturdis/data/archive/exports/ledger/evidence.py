@@ -5,6 +5,7 @@ Only plain read commands are used. Every function raises `RefusedError` if one i
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from sturdis.access.bullmq import events, history, reader
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart
@@ -33,6 +34,15 @@ _WALKS = 2
 """How many scans of a queue's states must miss a job before it counts as orphaned."""
 
 
+class _Candidate(NamedTuple):
+    """A job to look for on the server."""
+
+    id: bytes
+    timestamp: bytes | None
+    is_displaced: bool
+    serial: int
+
+
 def catch_up(table: JobTable, entry: QueueEntry, link: Link, queue: Queue, now: Progress) -> None:
     """Apply the server's events up to `now`, and record a gap if some are missing."""
     cursor = entry.cursor
@@ -42,8 +52,10 @@ def catch_up(table: JobTable, entry: QueueEntry, link: Link, queue: Queue, now: 
         if not cursor and not now.last_event:
             return
         gap = _gap(entry, link, queue, now)
+        # The first events of a new queue look like a reset, but none is missing.
         if cursor or gap != "reset":
             table.note_gap(entry, gap, clock.now_ms())
+        # The stream has nothing after the cursor.
         if not now.last_event or (gap == "rollback" and order(now.last_event) < order(cursor)):
             entry.cursor = now.last_event
             return
@@ -77,19 +89,31 @@ def note_counters(
 
     Bull has no event stream, and in BullMQ a gap can hide the deletion.
     """
+    # A deletion leaves no exported job behind, but a rollback can.
     kind = "rollback" if _has_survivor(table, entry) else "reset"
+
+    # The journal has already recorded it. In Bull, it cannot tell which of the two it was.
     if any(gap.took_jobs for gap in entry.gaps):
-        if entry.is_bull:  # its counter falls either way
+        if entry.is_bull:
             entry.gaps = [gap._replace(kind=kind) if gap.took_jobs else gap for gap in entry.gaps]
         return
+    # The events continue without a gap, so only the counter itself can have been evicted.
     if entry.has_evictions and entry.cursor and not entry.gaps:
-        return  # its events go on, so only the counter can be gone
-    exported = entry.exported and entry.exported.progress
-    is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
-    reused = table.select(entry, "1", f"is_displaced AND {_OPEN} AND {is_generated} LIMIT 1")
-    if now is None or reused.fetchone() or (exported and retention.was_deleted(exported, now)):
+        return
+
+    if _was_set_back(table, entry, now):
         is_blind = not is_followed or any(gap.is_blind for gap in entry.gaps)
         table.note_gap(entry, kind, clock.now_ms(), is_blind=is_blind)
+
+
+def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> bool:
+    if now is None:
+        return True
+    # A generated id is given out twice only if the counter fell.
+    is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
+    if table.select(entry, "1", f"is_displaced AND {_OPEN} AND {is_generated} LIMIT 1").fetchone():
+        return True
+    return entry.exported is not None and retention.was_deleted(entry.exported.progress, now)
 
 
 def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collection[Queue]) -> None:
@@ -116,7 +140,8 @@ def see_export(
     """Mark the jobs in a later export's lines as present, for the queues in `names`."""
     for line in lines:
         if isinstance(line, JobLine) and (entry := names.get(queue_of(line))):
-            job, timestamp = to_bytes(line.id), to_bytes(line.fields["timestamp"])
+            job = to_bytes(line.id)
+            timestamp = to_bytes(line.fields["timestamp"])
             table.see(entry, job, timestamp, is_placed=line.state != ORPHANED)
 
 
@@ -125,36 +150,42 @@ def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> 
 
     The table must have caught up just before.
     """
-    is_unbroken = not entry.gaps and not entry.is_bull
-    is_gone = entry.cleaned or any(gap.took_jobs for gap in entry.gaps)
-    condition = "is_early" if is_gone or entry.gaps else _OPEN
+    # Finished jobs matter only if something other than retention may have deleted them.
+    condition = "is_early" if entry.cleaned or entry.gaps else _OPEN
     state = live.states(link, [queue]).get(queue)
-    rows = table.select(
-        entry, "id, timestamp, is_displaced, serial", f"{condition} AND presence = ''"
-    ).fetchall()
+    cursor = table.select(entry, ", ".join(_Candidate._fields), f"{condition} AND presence = ''")
+    candidates = [*map(_Candidate._make, cursor)]
+
     finished = 0
-    for start in range(0, len(rows), AT_ONCE):
-        page = rows[start : start + AT_ONCE]
-        keys = [queue.key(job) for job, *_rest in page]
-        # Where no event is missing, an id still names the same job.
-        if (
-            is_unbroken
-            and not any(row[2] for row in page)
-            and ask(link, [("EXISTS", *keys)]) == [len(keys)]
-        ):
-            serials = ", ".join(str(row[3]) for row in page)
+    for start in range(0, len(candidates), AT_ONCE):
+        page = candidates[start : start + AT_ONCE]
+        if _all_exist(entry, link, queue, page):
+            serials = ", ".join(str(job.serial) for job in page)
             table.update(entry, "presence = 'present'", f"serial IN ({serials})")
-            entry.present_schedulers.update(scheduler_of(row[0]) for row in page)
+            entry.present_schedulers.update(scheduler_of(job.id) for job in page)
         else:
-            finished += _see_hashes(table, entry, link, queue, [row[:2] for row in page])
+            identities = [(job.id, job.timestamp) for job in page]
+            finished += _see_hashes(table, entry, link, queue, identities)
     _apply_new_events(table, entry, link, queue)
-    (present,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
+
+    # More hashes than entries in the states means that some jobs are in no state.
+    (hashes,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
+    in_states = unfinished(state.counts) if state else 0
     # A drain that meets a scheduler's job cuts it from the list, and leaves a deleted id instead.
     may_hide_one = any(entry.present_schedulers) and table.has_absent(entry)
-    if may_hide_one or present - finished > (unfinished(state.counts) if state else 0):
+    if may_hide_one or hashes - finished > in_states:
         _find_orphans(table, entry, link, queue)
     _see_schedulers(entry, link, queue)
     return state
+
+
+def _all_exist(entry: QueueEntry, link: Link, queue: Queue, jobs: Sequence[_Candidate]) -> bool:
+    """Return whether a single EXISTS proves that the server has all these jobs."""
+    # If events are missing, an id may belong to another job by now.
+    if entry.gaps or entry.is_bull or any(job.is_displaced for job in jobs):
+        return False
+    keys = [queue.key(job.id) for job in jobs]
+    return ask(link, [("EXISTS", *keys)]) == [len(keys)]
 
 
 def _apply_new_events(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
@@ -180,7 +211,8 @@ def _see_hashes(
             match reply:
                 case (bytes(timestamp), finished_on):
                     table.see(entry, job, timestamp)
-                    finished += entry.is_bull and finished_on is not None
+                    if entry.is_bull and finished_on is not None:
+                        finished += 1
     return finished
 
 
@@ -207,7 +239,9 @@ def _ids_in_states(link: Link, queue: Queue, *, with_finished: bool) -> Iterator
 
 def _see_schedulers(entry: QueueEntry, link: Link, queue: Queue) -> None:
     """Record the schedulers that exist: a restarted application adds them again by itself."""
-    for members in reader.scan_members(link, queue.key(b"repeat")) if entry.gaps else ():
+    if not entry.gaps:
+        return
+    for members in reader.scan_members(link, queue.key(b"repeat")):
         entry.present_schedulers.update(b"repeat:" + member for member in members)
 
 
@@ -226,8 +260,10 @@ def see_evicted(
     traceless = []
     for (serial, _job, event), values in zip(rows, hashes, strict=True):
         match values:
+            # A worker has created an empty hash for it.
             case (None, bytes()):
                 table.update(entry, "state = 'waiting'", "serial = ?", serial)
+            # Retention has removed the hash, so it is unknown whether the job had its data.
             case (None, None) if order(event) > order(entry.evicted_after or ""):
                 traceless.append(serial)
     (missing,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = ''").fetchone()

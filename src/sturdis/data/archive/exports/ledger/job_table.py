@@ -1,6 +1,9 @@
 """An SQLite table of the jobs in an export and those added since, with their latest states.
 
-It is on disk, so that memory does not grow with the queues.
+The invariant: a job is identified by its id and timestamp, and at most one job owns an id at a
+time. Applying an event twice has no effect.
+
+The table is on disk, so that memory does not grow with the queues.
 """
 
 import sqlite3
@@ -100,7 +103,9 @@ class JobTable:
         self, database: sqlite3.Connection, base: Record, only_db: int | None = None
     ) -> None:
         self._only_db = only_db
-        self._run, self._run_many, self.base = database.execute, database.executemany, base
+        self._run = database.execute
+        self._run_many = database.executemany
+        self.base = base
         self.entries: dict[Queue, QueueEntry] = {}
         self.file = f"{base.time_ms:x}"
         """The file id that a restore writes into its marks for jobs from this table."""
@@ -108,7 +113,8 @@ class JobTable:
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._covers(state.name)):
             entry = self.entry(state.name)
-            entry.exported, entry.cursor = state, state.before.last_event
+            entry.exported = state
+            entry.cursor = state.before.last_event
             entry.newest_id = state.before.last_id
         self._with_open_loss = {
             name for loss in base.losses for name in loss.queues if name not in loss.back
@@ -133,7 +139,8 @@ class JobTable:
     def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
         """Load the lines of an export, each given as a pair of decoded and raw line."""
         for line, content in lines:
-            name, self.file = queue_of(line), line.file
+            name = queue_of(line)
+            self.file = line.file
             if not self._covers(name) or (entry := self.entry(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
@@ -149,8 +156,10 @@ class JobTable:
                 )  # fmt: skip
                 continue
             if isinstance(line, QueueLine):
-                entry.major, entry.last_id = line.major, line.last_id
-                entry.settings, entry.is_paused = line.settings, line.is_paused
+                entry.major = line.major
+                entry.last_id = line.last_id
+                entry.settings = line.settings
+                entry.is_paused = line.is_paused
             # A deduplication key without an expiry returns with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
                 self._put_other(entry, line, content)
@@ -193,6 +202,7 @@ class JobTable:
             return
         entry.note_settings(block)
         repeated = entry.repeated_in(block)
+        # The block does not continue where the last one ended.
         if order(block.after) > order(entry.cursor):
             self.note_gap(entry, "trimmed", block.time_ms)
         if block.gap:
@@ -257,27 +267,36 @@ class JobTable:
 
     def _change(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
         self.step += 1
-        job = to_bytes(change.id)
-        row = self._run(_CURRENT, (entry.number, job)).fetchone()
-        if not change.added:
-            row = self._reclaimed(entry, job, change) or row or self._restored_under(entry, job)
-        if row is not None:
-            owner = _IdOwner._make(row)
+        owner = self._owner(entry, change)
+        if owner is not None:
+            # The event was applied before.
             if order(change.event) <= order(owner.event):
                 return
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
-            if not (is_restored or _is_new_job(entry, change, owner)):
+            if not is_restored and not _is_new_job(entry, change, owner):
                 self._move(entry, owner.serial, change, owner.timestamp)
                 return
+            # Another job has the id now. The former owner keeps its row, since it may be lost.
             self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
+
         if self._may_be_restored(entry, change):
             self._insert(entry, change, is_early=is_early)
             self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
         elif change.state == "completed" and change.id.isdecimal():
-            entry.passed += 1  # other ids may be those of children, whose results are needed
+            # It needs no row. A job with another kind of id may be a child, whose result is needed.
+            entry.passed += 1
         elif change.added or change.state not in ENDS:
             self._insert(entry, change, is_early=is_early)
+
+    def _owner(self, entry: QueueEntry, change: Change) -> _IdOwner | None:
+        """Return the known job that has the id of a change."""
+        job = to_bytes(change.id)
+        row = self._run(_CURRENT, (entry.number, job)).fetchone()
+        # A restore emits no `added` event, and may have used the old id or a new one.
+        if not change.added:
+            row = self._reclaimed(entry, job, change) or row or self._restored_under(entry, job)
+        return None if row is None else _IdOwner._make(row)
 
     def _may_be_restored(self, entry: QueueEntry, change: Change) -> bool:
         """Return whether a change to an unknown job can only come from a restore."""
@@ -341,7 +360,8 @@ class JobTable:
             query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
             self._run(query, (change.event, serial))
             return
-        fields, parts = change.fields or {}, change.parts or {}
+        fields = change.fields or {}
+        parts = change.parts or {}
         # A read that came after an accident may have found another job under this id.
         is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
         place = change.place if is_read else None
@@ -452,7 +472,8 @@ class JobTable:
         changes = "state = 'delayed', place = NULL, detail = ?"
         for line in self.other_lines(entry, is_removal=False):
             if isinstance(line, SchedulerLine):
-                due, accident = int(float(line.next)), self._last_accident(entry)
+                due = int(float(line.next))
+                accident = self._last_accident(entry)
                 for job in next_job_ids(to_bytes(line.id), due):
                     self.update(entry, changes, condition, b"%d" % due, job, accident)
 
@@ -478,7 +499,8 @@ class JobTable:
         rows = self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
         if not (children := [formats.decode(content, Child) for (content,) in rows]):
             return parent
-        fields, awaited = dict(parent.fields), dict.fromkeys(parent.dependencies, "")
+        fields = dict(parent.fields)
+        awaited = dict.fromkeys(parent.dependencies, "")
         ended: dict[str, dict[str, str]] = {}
         for part in ENDED_CHILDREN:
             words = getattr(parent, part)

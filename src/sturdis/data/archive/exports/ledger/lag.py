@@ -50,7 +50,8 @@ class Coverage(Struct, frozen=True):
 
 def of_journal(entry: QueueEntry, base: Record, server: QueueState, time_ms: int) -> Lag | None:
     """Return how far a queue's journal is behind the state that the server had at a time."""
-    progress, read_ms = server.progress, entry.read_ms or base.time_ms
+    progress = server.progress
+    read_ms = entry.read_ms or base.time_ms
     has_events = bool(progress.first_event) or entry.is_bull
     if entry.is_bull:  # it keeps no events, but counts every job that is added
         is_behind = progress.last_id != entry.newest_id and read_ms < time_ms

@@ -31,7 +31,10 @@ def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> Non
         ArchiveError: `archive.store`.
     """
     for loss in table.base.losses:
-        for name in {*loss.queues}.difference(loss.back) if loss.noticed_ms else ():
+        # A loss that 0.2.0 recorded has no file of its own.
+        if not loss.noticed_ms:
+            continue
+        for name in {*loss.queues}.difference(loss.back):
             entry = table.changed.get(name)
             if entry is None or not _had_accident(entry, now.get(name)):
                 continue

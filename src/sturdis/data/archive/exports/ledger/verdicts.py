@@ -8,7 +8,10 @@ from msgspec import Struct
 Kind = Literal[
     "flush", "restart", "obliterate", "rollback", "drain", "eviction", "del", "clean", "remove", ""
 ]  # fmt: skip
-"""The kind of accident. Empty if the jobs may have run or been removed on purpose."""
+"""What deleted jobs."""
+
+UNKNOWN: Kind = ""
+"""The jobs may have run, or may have been removed on purpose."""
 
 LOSSES: tuple[Kind, ...] = (
     "flush", "restart", "obliterate", "rollback", "drain", "eviction"
@@ -37,8 +40,15 @@ MIN_DRAINED = 10
 They must vanish together, and no older job may remain.
 """
 
-PACED_READS, PACE_MARGIN, MIN_PACE, MAX_PACE = 2, 3, 10, 2_000
-"""See `pace`. The most is what BullMQ can end between two reads."""
+PACED_READS = 2
+"""How many of the latest reads `pace` uses."""
+
+PACE_MARGIN = 3
+MIN_PACE = 10
+"""Workers can speed up, so `pace` multiplies what it saw by the margin, and adds the minimum."""
+
+MAX_PACE = 2_000
+"""The most jobs that BullMQ can finish between two reads."""
 
 
 class Gap(NamedTuple):
@@ -57,6 +67,11 @@ class Gap(NamedTuple):
     def took_jobs(self) -> bool:
         """Whether the queue was deleted or rolled back."""
         return self.kind in ("reset", "rollback")
+
+    @property
+    def cause(self) -> Cause:
+        """The cause for the jobs that it took. Only meaningful if `took_jobs`."""
+        return "reset" if self.kind == "reset" else "rollback"
 
 
 class Absence(NamedTuple):
@@ -99,12 +114,17 @@ def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends:
         deletion: The gap that the obliterate has left.
         unseen_ends: How many jobs the server has ended without the journal seeing it.
     """
+    # Workers do not take delayed jobs, however fast they are.
     if unfinished.get("delayed"):
         return False
     jobs = sum(unfinished.values())
     if jobs <= unseen_ends:
         return True
-    return not deletion.is_blind and jobs - unfinished.get("active", 0) <= deletion.pace
+    # The pace covers only the short time between two reads.
+    if deletion.is_blind:
+        return False
+    not_started = jobs - unfinished.get("active", 0)
+    return not_started <= deletion.pace
 
 
 def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
@@ -113,12 +133,16 @@ def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
         return "removed", False
     if job.has_hash:
         return "unplaced", False
-    accident = accident_after(job.step, gaps)
-    last_step = accident.step if accident else float("inf")
-    was_unseen = any(gap.is_blind and job.step < gap.step <= last_step for gap in gaps)
-    if accident:
-        return "reset" if accident.kind == "reset" else "rollback", was_unseen and job.is_due
-    if was_unseen and job.is_due:
+
+    # It may have run if it was due, and events are missing from the time before its deletion.
+    deletion = accident_after(job.step, gaps)
+    last_step = deletion.step if deletion else float("inf")
+    was_unobserved = any(gap.is_blind and job.step < gap.step <= last_step for gap in gaps)
+    may_have_run = was_unobserved and job.is_due
+
+    if deletion:
+        return deletion.cause, may_have_run
+    if may_have_run:
         return "unseen", True
     return "silent", False
 
@@ -142,25 +166,38 @@ class Silence(Struct, frozen=True, kw_only=True):
 
 
 def explain(silence: Silence) -> Kind:
-    """Return the accident that took jobs without an event."""
-    if silence.jobs == silence.cleaned or silence.jobs <= silence.cleaned - silence.finished_gone:
+    """Return the kind of deletion that took jobs without an event."""
+    # The event of `clean` has only a count. It explains the jobs if it matches them exactly, or is
+    # large enough for them and for all finished jobs that are gone.
+    if silence.cleaned == silence.jobs or silence.cleaned >= silence.jobs + silence.finished_gone:
         return "clean"
+    # The count could be of these jobs or of finished ones.
     if silence.cleaned >= silence.jobs:
-        return ""
-    if silence.hides_removals and not silence.outnumber_events:
+        return UNKNOWN
+
+    may_be_single_removals = silence.hides_removals and not silence.outnumber_events
+    if may_be_single_removals:
+        # A drain would have taken the older job too.
         if silence.has_older_survivor:
             return "eviction" if silence.has_evictions else "remove"
         if silence.jobs < MIN_DRAINED:
-            return ""
+            return UNKNOWN
+
     if silence.has_evictions:
         return "eviction"
-    return "" if silence.may_be_clean else "drain"
+    if silence.may_be_clean:
+        return UNKNOWN
+    return "drain"
 
 
 def kind_of_reset(*, has_restarted: bool, flushes: int | None, took_database: bool) -> Kind:
     """Classify a queue's deletion. `flushes` is None if the server does not count them."""
-    if has_restarted and took_database:
+    # A restart or a flush would have taken the other queues too.
+    if not took_database:
+        return "obliterate"
+    if has_restarted:
         return "restart"
-    if flushes is None:
-        return "flush" if took_database else "obliterate"
-    return "flush" if flushes and took_database else "obliterate"
+    # Only the server's counter can rule out a flush.
+    if flushes == 0:
+        return "obliterate"
+    return "flush"

@@ -130,8 +130,11 @@ class Census:
             self.staging.add(db)
 
     def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
-        has_ended = bool(_number(fields.get(b"finishedOn")))
-        is_finished = COMPLETED if b"returnvalue" in fields else FAILED * has_ended
+        is_finished = 0
+        if b"returnvalue" in fields:
+            is_finished = COMPLETED
+        elif _number(fields.get(b"finishedOn")):
+            is_finished = FAILED
         if (timestamp := timestamp_of(fields)) is not None:
             due_ms = timestamp + _number(fields.get(b"delay"))
             row = (db, key, timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
@@ -191,7 +194,8 @@ class Census:
 
     def jobs(self, queue: Queue) -> Iterator[Job]:
         """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
-        owners, start = self._owners.get(queue.db or 0), len(queue.key(b""))
+        owners = self._owners.get(queue.db or 0)
+        start = len(queue.key(b""))
         for key, *values in self._rows_below(queue):
             owner = owners.locate(key) if owners and b":" in key[start:] else None
             if owner is None or len(owner[1]) >= len(key) - start:
@@ -283,9 +287,10 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
             comparison.survivors += 1
             continue
         comparison.gone += 1
-        comparison.lacks_job_not_due |= (
-            job.due_ms > max(time_ms, job.timestamp) and not job.is_finished
-        )
+        # No worker can have run a job that is still delayed.
+        if not job.is_finished and job.due_ms > max(time_ms, job.timestamp):
+            comparison.lacks_job_not_due = True
+        # A generated id is given out twice only if the counter fell.
         if now is not None and job.id.isdigit() and not (job.is_named or now.is_named):
             comparison.has_reused_id = True
     return comparison
@@ -293,7 +298,10 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
 
 def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
     """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
-    for job in () if events.was_cleaned else before.jobs(queue):
+    # The event of `clean` names no jobs, so it can explain any of them.
+    if events.was_cleaned:
+        return
+    for job in before.jobs(queue):
         # A scheduler replaces its next job without an event.
         if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):
             continue
@@ -329,6 +337,7 @@ def lost_jobs(
     lost = LostQueue(queue, before.last_event(queue))
     for job in filter(is_lost, before.jobs(queue)):
         lost.add(job.id, job.timestamp)
+    # Lost jobs are counted by timestamp. A survivor with the same one must not count as restored.
     for job in before.jobs(queue):
         if job.timestamp in lost.by_timestamp and not is_lost(job):
             lost.counted.add((losses.saved_id(job.id, job.timestamp), job.timestamp))

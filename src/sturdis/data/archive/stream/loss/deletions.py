@@ -93,7 +93,10 @@ class Deletion(Struct, frozen=True):
             return True
         if self.is_harmless or not self.jobs:
             return False
-        return self.may_be_batch if self.kind == "clean" else self.kind != "remove"
+        # `clean` and `remove` are deliberate, but a step of an obliterate can look like `clean`.
+        if self.kind == "clean":
+            return self.may_be_batch
+        return self.kind != "remove"
 
 
 class Trace(Struct, frozen=True):
@@ -191,7 +194,8 @@ class Detector:
 
     def take_other_prefixes(self) -> set[bytes]:
         """Return and clear the prefixes of deleted keys that may belong to an unknown queue."""
-        taken, self._other_prefixes = self._other_prefixes, set()
+        taken = self._other_prefixes
+        self._other_prefixes = set()
         return taken
 
     def may_have_trace(self, body: bytes) -> bool:
@@ -235,7 +239,8 @@ class Detector:
 
     def deletions(self, unit: Unit) -> list[Deletion]:
         """Return what a unit deleted, except in the normal processing of jobs."""
-        deletions, deletes = [], False
+        deletions = []
+        deletes = False
         for db, name, words in unit.writes:
             if name == b"FLUSHALL":
                 deletions.append(Deletion("flushall", None, listed=None))
@@ -345,17 +350,25 @@ class _Effects(Struct):
         jobs = sum(map(_is_job, suffixes))
         if self._ends_obliterate(jobs):
             return Deletion("obliterate", db, base, jobs)
+        # Bull's `empty` deletes these lists first. The jobs follow in a second unit.
         if any(keys[:3] == [b"wait", b"paused", b"meta-paused"] for keys in self.deletes):
-            return Deletion("drain", db, base)  # Bull's `empty`; the jobs follow in a second unit
+            return Deletion("drain", db, base)
+        # Removing a scheduler also removes its next job.
         if self.schedulers == 1 and jobs <= 1:
             return Deletion("remove", db, base, jobs)
-        if jobs and not self.events.isdisjoint((b"cleaned", b"removed")):
-            return Deletion("clean" if b"cleaned" in self.events else "remove", db, base, jobs)
+        if jobs and b"cleaned" in self.events:
+            return Deletion("clean", db, base, jobs)
+        if jobs and b"removed" in self.events:
+            return Deletion("remove", db, base, jobs)
+        # A script took jobs out of their states, but wrote no event.
         if self.schedulers or (jobs and self.removals):
             return Deletion(self._silent_kind(jobs), db, base, jobs, may_be_batch=True)
+        # Keys such as locks are deleted all the time.
+        if not jobs and not any(map(_is_vital, suffixes)):
+            return None
+        # No script looks like this, so it was a manual DEL or an eviction.
         states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
-        by_hand = Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
-        return by_hand if jobs or any(map(_is_vital, suffixes)) else None
+        return Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
 
     def is_harmless(self, kind: Kind) -> bool:
         if MARKS in self.keys:
@@ -404,15 +417,22 @@ class _Group(Struct):
     took_failed: bool = False
 
     def takes(self, deletion: Deletion) -> bool:
+        """Return whether a deletion is another step of this event."""
+        # An obliterate pauses the queue, and then deletes its jobs in batches.
         if self.pause:
             return deletion.may_be_batch or deletion.kind == "obliterate"
+        # Every drain starts a new event.
         if self.event is None or deletion.kind == "drain":
             return False
-        is_bull_empty = self.event.kind == "drain" and not self.event.jobs
-        return deletion.kind == ("del" if is_bull_empty else self.event.kind)
+        # Bull's `empty` deletes the lists, and then the jobs with plain DELs.
+        if self.event.kind == "drain" and not self.event.jobs:
+            return deletion.kind == "del"
+        return deletion.kind == self.event.kind
 
     def add(self, deletion: Deletion, unit: Trace) -> None:
-        kind, db, base = deletion.kind, deletion.db, deletion.base
+        kind = deletion.kind
+        db = deletion.db
+        base = deletion.base
         self.hashes += deletion.jobs
         self.listed += deletion.listed or 0
         self.is_counted &= deletion.listed is not None
@@ -422,11 +442,14 @@ class _Group(Struct):
             self.event = Event(kind, db, base, first.history, first.offset, first.time_ms)
         elif self.event.kind == "remove":  # single jobs do not hide a drain of a paused queue
             self.event.kind = kind
-        self.event.jobs, self.event.end, self.last_ms = jobs, unit.offset, unit.time_ms
+        self.event.jobs = jobs
+        self.event.end = unit.offset
+        self.last_ms = unit.time_ms
         self.event.is_counted = self.is_counted
         self.took_unfinished |= not deletion.is_harmless
         self.took_failed |= deletion.has_failed
-        self.event.took_unfinished, self.event.took_failed = self.took_unfinished, self.took_failed
+        self.event.took_unfinished = self.took_unfinished
+        self.event.took_failed = self.took_failed
         self.is_open = kind != "obliterate" and bool(base)
 
     def has_ended(self, now_ms: int) -> bool:

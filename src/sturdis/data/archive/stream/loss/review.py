@@ -1,7 +1,7 @@
 """Searches an archive for jobs that were lost in a restart or a deletion, and later restored.
 
-The result follows from the snapshots and the stream alone, whichever release stored them. The
-object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
+The invariant: the result follows from the snapshots and the stream alone, whichever release stored
+them. The object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
 
 A chain is a snapshot and the unbroken replication stream after it; a gap lies between two chains. A
 loss is open until its jobs are restored, or the user accepts it as intended.
@@ -34,6 +34,9 @@ from sturdis.model.aof.resp import OWN_FLUSH
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.layout import Owners
 from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 _FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
 _SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
@@ -142,7 +145,8 @@ def update(
             if chain.name > review.chain:
                 if before is not None:
                     reader.read_gap(before)
-                review.chain, review.offset = chain.name, chain.snapshots[0].offset
+                review.chain = chain.name
+                review.offset = chain.snapshots[0].offset
                 review.bases = set()
             if quiet and quiet.chain == chain.name and not review.losses:
                 review.bases |= quiet.bases
@@ -153,10 +157,22 @@ def update(
                 reader.read_stream()
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
-    unpruned = [
-        loss for loss in review.losses if starts.get(loss.chain, loss.offset + 1) <= loss.offset
-    ]
-    review.losses = [loss for loss in unpruned if _is_open(loss, sizes, expected)]
+    open_losses = []
+    for loss in review.losses:
+        if loss.chain not in starts or starts[loss.chain] > loss.offset:
+            _log_loss(loss, "closed, because its restore point was pruned")
+        elif _is_open(loss, sizes, expected):
+            _log_loss(loss, "open")
+            open_losses.append(loss)
+        else:
+            _log_loss(loss, "closed, because it is restored, acknowledged or expected")
+    review.losses = open_losses
+    logger.debug("searched up to offset %d: open_losses=%d", review.offset, len(open_losses))
+
+
+def _log_loss(loss: Loss, decision: str) -> None:
+    missing = {str(lost.queue): lost.jobs for lost in loss.queues}
+    logger.debug("%s at offset %d, missing jobs %s: %s", loss.cause, loss.offset, missing, decision)
 
 
 def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
@@ -209,8 +225,11 @@ class _Reader:
         expected: Expectations,
         checkpoint: Callable[[], None],
     ) -> None:
-        self._store, self._chain, self._expected = store, chain, expected
-        self._review, self._checkpoint = review, checkpoint
+        self._store = store
+        self._chain = chain
+        self._expected = expected
+        self._review = review
+        self._checkpoint = checkpoint
         self._replay: Replay[Census] | None = None
         self._detector = Detector()
         self._events: dict[tuple[int | None, bytes], list[Event]] | None = None
@@ -239,11 +258,12 @@ class _Reader:
         return [queue for loss in self._review.losses for queue in loss.queues]
 
     def _add(self, loss: Loss) -> None:
-        known = [
-            (other_loss.chain, other_loss.position, other_loss.unknown)
-            for other_loss in self._review.losses
-        ]
-        if (loss.queues or loss.unknown) and (loss.chain, loss.position, loss.unknown) not in known:
+        if not loss.queues and not loss.unknown:
+            _log_loss(loss, "no loss, because no queue had jobs")
+            return
+        # After an error, the same part of the stream is read again.
+        known = [(other.chain, other.position, other.unknown) for other in self._review.losses]
+        if (loss.chain, loss.position, loss.unknown) not in known:
             self._review.losses.append(loss)
 
     def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
@@ -261,7 +281,8 @@ class _Reader:
 
     def read_gap(self, before: Chain) -> None:
         """Compare the end of the chain before with the snapshot that this one begins with."""
-        first, last = self._chain.snapshots[0], before.last
+        first = self._chain.snapshots[0]
+        last = before.last
         position = layout.position(before.history, last.offset)
         loss = Loss("restart", before.name, position, last.time_ms, self._chain.name)
         try:
@@ -280,7 +301,8 @@ class _Reader:
                 self._add(replace(loss, unknown=str(error)))
 
     def _describe(self, loss: Loss, before: Chain) -> None:
-        store, chain = self._store, self._chain
+        store = self._store
+        chain = self._chain
         if chain_end := segments.end_of(store, before):
             loss.position = layout.position(chain_end[0].history, chain_end[1].offset)
             loss.time_ms = chain_end[0].time_ms
@@ -321,7 +343,8 @@ class _Reader:
 
     def read_stream(self) -> None:
         """Read the segments that the review has not seen."""
-        review, objects = self._review, self._chain.segments
+        review = self._review
+        objects = self._chain.segments
         start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
         unread = replace(self._chain, segments=objects[start:])
         self._detector.learn(review.bases)
@@ -337,7 +360,8 @@ class _Reader:
             yield segment
 
     def _read_segment(self, segment: Segment) -> None:
-        body, missing = segment.body, self._missing()
+        body = segment.body
+        missing = self._missing()
         for loss in self._review.losses:
             loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
         may_restore = bool(missing) and (
@@ -368,7 +392,8 @@ class _Reader:
     def _read_flush(self, unit: Unit) -> None:
         flushed = {(name, db) for db, name, _words in unit.writes if name in _FLUSHES}
         is_all = any(name == b"FLUSHALL" for name, _db in flushed)
-        chain, cause = self._chain.name, _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
+        chain = self._chain.name
+        cause = _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
         loss = Loss(cause, chain, unit.position, unit.time_ms, chain)
         failed = {}
         try:
@@ -380,7 +405,8 @@ class _Reader:
                         loss.queues.append(census.lost_jobs(queue, before))
                         failed[queue] = census.count_failed(queue, before)
         except _UnreadableError as error:
-            loss.queues, loss.unknown = [], str(error)
+            loss.queues = []
+            loss.unknown = str(error)
         self._add(loss)
         self._add_failed(loss, failed)
 
@@ -389,16 +415,26 @@ class _Reader:
         has_lost = False
         for deletion in self._detector.deletions(unit):
             queue = at_base(deletion.base, deletion.db or None)
-            if queue is None or not deletion.may_lose_jobs:
+            if queue is None:
+                continue
+            if not deletion.may_lose_jobs:
+                logger.debug(
+                    "%s: %s is deliberate, or took no unfinished job", queue, deletion.kind
+                )
                 continue
             event = self._event_of(unit, deletion)
             cause = next((kind for kind in OF_ONE_QUEUE if kind == event.kind), None)
-            if cause is None and deletion.kind == "clean":  # it was no step of an obliterate
+            if cause is None and deletion.kind == "clean":
+                logger.debug("%s: clean is deliberate, and not a step of an obliterate", queue)
                 continue
-            if self._expected.excuses(cause or "drain", queue):  # which saves a replay
+            cause = cause or "drain"
+            # Checking this now saves a replay.
+            if self._expected.excuses(cause, queue):
+                logger.debug("%s: %s is allowed by a per-queue rule", queue, cause)
                 continue
             chain = self._chain.name
-            loss = Loss(cause or "drain", chain, event.position, event.time_ms, chain)
+            loss = Loss(cause, chain, event.position, event.time_ms, chain)
+            # An earlier step of this event could not be read, which is already reported.
             if any(old.unknown and old.position == loss.position for old in self._review.losses):
                 continue
             writes = self._detector.by_queue(unit)[queue.db or 0, deletion.base]
@@ -440,7 +476,8 @@ class _Reader:
                     lost.by_id |= taken.by_id
                     lost.schedulers |= taken.schedulers
                     # Only its last step shows that it was an obliterate, which began with a pause.
-                    earlier.cause, earlier.position = loss.cause, loss.position
+                    earlier.cause = loss.cause
+                    earlier.position = loss.position
                     earlier.time_ms = loss.time_ms
                     return
             if earlier.offset == loss.offset:  # one command has hit several queues
@@ -484,7 +521,8 @@ class _Returns:
             fields = census.hash_fields(name, words)
         except (ValueError, IndexError):  # the payload of a newer server
             return
-        (queue, suffix), timestamp = located, census.timestamp_of(fields)
+        (queue, suffix) = located
+        timestamp = census.timestamp_of(fields)
         for lost in self._missing.get((db, queue.base), ()):
             if suffix == MARKS:
                 lost.see_marks(fields.items())

@@ -1,0 +1,78 @@
+"""The jobs, losses and schedulers that history.py follows through the replication stream."""
+
+from collections.abc import Iterable, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+
+from sturdis.model.bullmq.text import to_text
+
+Fate = Literal["lost", "removed", "back", "added again", "later", "vanished"]
+"""As in `rules.Fate`, with two differences.
+
+`back` also covers a job whose scheduler has moved on. `added again` means that the application
+added a job with the same custom id, or with the deduplication id of an unfinished lost job.
+"""
+
+Words = Sequence[bytes]
+
+
+class Job(Struct, gc=False):
+    """One job. Its content is the exported line plus the writes since."""
+
+    id: bytes
+    timestamp: bytes
+    source: int | None = None
+    """The caller's reference to its exported line; None if it was added later."""
+    state: str = ""
+    """Its last known state; empty while it is in no list or sorted set."""
+    score: bytes = b""
+    rank: float = 0
+    """For waiting jobs, the position in line, lowest first. For others, the creation order."""
+    writes: tuple[Words, ...] = ()
+    """Commands since the export. The key is replaced by its suffix, such as `logs`."""
+    undoes: "Loss | None" = None
+    """The earlier loss of this job, which counts as restored once the job is in a state again."""
+    deduplication_id: bytes = b""
+
+
+class Loss(Struct, gc=False):
+    """A job as it was when it was deleted."""
+
+    job: Job
+    fate: Fate
+    time_ms: int
+    was_locked: bool
+    """Whether a worker may have been running it."""
+    has_hash: bool
+    """Whether only its state was deleted, and its hash is still on the server."""
+    new_id: bytes = b""
+    """The id under which it was restored, if that differs from the original."""
+    is_of_gap: bool = False
+    """Whether it was lost during a gap in the archive, which began at `time_ms`."""
+
+
+class Scheduler(Struct):
+    """A member of `repeat`, with its template."""
+
+    next: bytes = b""
+    fields: dict[str, str] = field(default_factory=dict)
+
+
+def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
+    """Return the members of a ZADD with their scores, whatever flags precede them."""
+    flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
+    start = next(index for index in range(2, len(words)) if words[index].upper() not in flags)
+    return zip(words[start + 1 :: 2], words[start::2], strict=True)
+
+
+def update_hash(fields: dict[str, str], name: bytes, words: Words) -> None:
+    """Apply a command to the fields of a hash."""
+    texts = [*map(to_text, words[2:])]
+    if name in (b"HSET", b"HMSET", b"HSETNX"):  # HSETNX replicates only if it has set the field
+        fields.update(zip(texts[::2], texts[1::2], strict=True))
+    elif name == b"HINCRBY":
+        fields[texts[0]] = str(int(fields.get(texts[0], 0)) + int(texts[1]))
+    elif name == b"HDEL":
+        for text in texts:
+            fields.pop(text, None)
