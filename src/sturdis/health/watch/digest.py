@@ -83,8 +83,10 @@ class Digest(Struct):
             worst = sorted(outcomes.names.items(), key=lambda item: -item[1])
             names = [f"{jobs:,} named {printable(name)}" for name, jobs in worst]
             counts = f"{outcomes.failed:,} of {outcomes.finished:,} that finished"
-            counts += f" ({listed(names, MAX_NAMES_SHOWN)})" * bool(names)
-            counts += f"; {outcomes.retried:,} were retried" * bool(outcomes.retried)
+            if names:
+                counts += f" ({listed(names, MAX_NAMES_SHOWN)})"
+            if outcomes.retried:
+                counts += f"; {outcomes.retried:,} were retried"
             entry = Diagnosis(
                 "jobs.failed",
                 Severity.MINOR,

@@ -3,6 +3,8 @@
 Doctor cannot tell when such a counter last rose. `watch` can, so the finding ends and may return.
 """
 
+from collections import Counter
+
 from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import ServerActivity
@@ -10,6 +12,9 @@ from sturdis.health.verify.checks.server import CLIENTS_WARN
 from sturdis.health.watch.rounds import Round
 from sturdis.model import replies
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 CALM_ROUNDS = 10
 """Rounds without a rise after which the finding is over."""
@@ -32,21 +37,34 @@ def dated(round_: Round, rises: Rises) -> Round:
 
     A counter that is seen for the first time may have risen just now.
     """
-    masters = [_counts(master) for master in round_.masters]
-    for name in masters[0] if masters else ():
-        count, (before, calm) = sum(counts[name] for counts in masters), rises.get(name, (0, 0))
-        rises[name] = count, 0 if count > before else calm + 1
-    is_crowded = any(
-        100 * master.number("connected_clients") > CLIENTS_WARN * master.number("maxclients") > 0
-        for master in round_.masters
-    )
+    totals: Counter[str] = Counter()
+    for master in round_.masters:
+        totals.update(_counts(master))
+    for name, count in totals.items():
+        previous_count, calm_rounds = rises.get(name, (0, 0))
+        if count > previous_count:
+            rises[name] = (count, 0)
+        else:
+            rises[name] = (count, calm_rounds + 1)
+
+    is_crowded = any(map(_is_near_client_limit, round_.masters))
     current = []
     for finding in round_.diagnoses.found:
-        count, calm = rises.get(finding.id, (0, 0))
+        count, calm_rounds = rises.get(finding.id, (0, 0))
         if not count or (finding.id == "clients" and is_crowded):
-            current += [] if finding.is_over else [finding]
-        elif calm < CALM_ROUNDS:
-            # Doctor calls rejections past unless they occur within its own two seconds.
-            acute = replace(finding, severity=Severity.SERIOUS, is_over=False)
-            current.append(acute if finding.id == "clients" else finding)
+            # The finding does not rest on a counter, so doctor knows whether it is over.
+            if not finding.is_over:
+                current.append(finding)
+        elif calm_rounds >= CALM_ROUNDS:
+            logger.debug("%s: over, because its counter no longer rises", finding.id)
+        elif finding.id == "clients":
+            # Doctor treats rejections as past unless they occur within its own two seconds.
+            current.append(replace(finding, severity=Severity.SERIOUS, is_over=False))
+        else:
+            current.append(finding)
     return replace(round_, diagnoses=replace(round_.diagnoses, found=current))
+
+
+def _is_near_client_limit(master: ServerActivity) -> bool:
+    limit = master.number("maxclients")
+    return limit > 0 and 100 * master.number("connected_clients") > CLIENTS_WARN * limit

@@ -1,4 +1,8 @@
-"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished."""
+"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished.
+
+The invariant: a job counts as lost only if no event can explain why it is gone. Where events were
+missed, the count is a lower bound.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
@@ -16,12 +20,18 @@ from sturdis.model.bullmq.queues import Queue, unfinished
 from sturdis.model.commands import Commands
 from sturdis.model.precautions import BEFORE_A_RESTART
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import lasting, listed
 
-RESTARTED, FAILED_OVER = "server.restarted", "server.failover"
-FLUSHED, LOST = "server.flushed", "jobs.lost"
+logger = Logger(__name__)
 
-MIN_LOST_JOBS, MIN_LOST_PERCENT = 10, 25
+RESTARTED = "server.restarted"
+FAILED_OVER = "server.failover"
+FLUSHED = "server.flushed"
+LOST = "jobs.lost"
+
+MIN_LOST_JOBS = 10
+MIN_LOST_PERCENT = 25
 """How many of a queue's unfinished jobs must vanish before a loss is reported.
 
 Both must be reached. After a restart, failover or flush, any loss is reported.
@@ -100,8 +110,10 @@ def compare(
     losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
     events = [Event(cause) for cause in causes]
     if causes and losses:
+        # A restart, failover or flush explains all losses, so they become part of that event.
         affected = [before.queues[name].queue for name in losses]
-        finding, total = _with_losses(causes[0], losses, commands), sum(losses.values())
+        finding = _with_losses(causes[0], losses, commands)
+        total = sum(losses.values())
         events[0] = Event(finding, affected, total, f"{BEFORE_A_RESTART}\n{causes[0].do}")
     else:
         for name, jobs in losses.items():
@@ -109,6 +121,10 @@ def compare(
             if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
                 finding = _loss(mark, jobs, round_, commands)
                 events.append(Event(finding, [mark.queue], jobs, BEFORE_A_RESTART))
+            else:
+                logger.debug(
+                    "%s: %d of %d jobs are gone, too few to report", name, jobs, mark.unfinished
+                )
     emptied = {name for name, jobs in losses.items() if jobs == before.queues[name].unfinished}
     emptied.update(str(queue) for event in events for queue in event.lost)
     return Baseline(nodes, queues), events, emptied
@@ -119,9 +135,17 @@ def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
     failed = snapshot.counts.get("failed", 0)
     history = queue.history or History()
     last_ms = history.time_ms(history.events[-1]) if history.events else None
-    jobs = unfinished(snapshot.counts), failed, snapshot.counter
-    events = snapshot.events, history.events_added, last_ms
-    return QueueMark(queue.queue, round_.began, round_.at, *jobs, *events)
+    return QueueMark(
+        queue.queue,
+        at=round_.began,
+        ended=round_.at,
+        unfinished=unfinished(snapshot.counts),
+        failed=failed,
+        counter=snapshot.counter,
+        events=snapshot.events,
+        events_added=history.events_added,
+        last_event_ms=last_ms,
+    )
 
 
 def _compare_nodes(
@@ -139,13 +163,18 @@ def _compare_nodes(
             same_port = (run_id for run_id, node in missing.items() if node.port == mark.port)
             old = missing.pop(next(same_port, next(iter(missing))))
             is_restart = old.port == mark.port and mark.uptime <= round_.at - old.at + 1
-            findings.append((_restart if is_restart else _failover)(old, mark, commands))
+            if is_restart:
+                findings.append(_restart(old, mark, commands))
+            else:
+                findings.append(_failover(old, mark, commands))
     return missing | current, findings
 
 
 def _node_mark(master: ServerActivity, at: float) -> NodeMark:
-    info, uptime = master.after, master.number("uptime_in_seconds")
-    role, flushes = info.get("role", ""), replies.calls(info, "flushall", "flushdb")
+    info = master.after
+    uptime = master.number("uptime_in_seconds")
+    role = info.get("role", "")
+    flushes = replies.calls(info, "flushall", "flushdb")
     syncs: int | None = 0
     if servers.is_dragonfly(info):
         syncs = replies.calls(info, "replicaof", "slaveof") if role == "master" else None
@@ -220,7 +249,9 @@ def _lost(mark: QueueMark, round_: Round) -> int:
         0 < mark.events <= snapshot.events <= len(events)
         and snapshot.events < snapshot.events_limit
     )
-    if snapshot.counter < mark.counter or is_whole_stream or (events and events[0].age > window):
+    was_reset = snapshot.counter < mark.counter
+    reaches_last_round = events and events[0].age > window
+    if was_reset or is_whole_stream or reaches_last_round:
         return max(0, decrease - _ended(mark, history, window))
     # The sample does not reach back to the last round. But every ended job writes an event, so the
     # stream's growth is an upper bound on them.
@@ -232,7 +263,8 @@ def _lost(mark: QueueMark, round_: Round) -> int:
 
 def _ended(mark: QueueMark, history: History, seconds: float) -> int:
     """Return how many of the jobs counted in `mark` may have ended in the last `seconds`."""
-    ended, newer = 0, set[str]()
+    ended = 0
+    newer = set[str]()
     for event in history.events:
         if event.kind == "added":
             if mark.last_event_ms and history.time_ms(event) > mark.last_event_ms:
@@ -313,6 +345,7 @@ def worth_telling(
         and (earlier.finding.what, earlier.finding.place) == (event.what, event.place)
     ]
     if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
+        logger.debug("%s: not sent, because it was sent too often in the last hour", event.id)
         return None
     note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
     return Notice("event", at, event, note, lost_jobs)

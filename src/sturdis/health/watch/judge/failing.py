@@ -1,4 +1,11 @@
-"""Decides whether the jobs of a queue fail so that somebody must be told, and words it."""
+"""Decides whether the jobs of a queue fail often enough for an alert.
+
+stats/failure_baseline.py detects unusual failures separately for the queue, for each job name and
+for each scheduler.
+
+The invariant: the same failures are reported once. They belong either to the job names and
+schedulers that account for them, or to the whole queue.
+"""
 
 from collections.abc import Sequence
 
@@ -15,10 +22,12 @@ from sturdis.health.watch.judge.resolution import name_filters
 from sturdis.health.watch.notices import FAILING
 from sturdis.health.watch.stats.failure_baseline import LONG_STREAK, STREAK, Failing, Runs
 from sturdis.health.watch.stats.tally import OTHER_NAMES, Record
-from sturdis.health.watch.stats.traffic_baseline import late_seconds
 from sturdis.model.bullmq.failures import grouped
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import counted, lasting, listed, printable, shortened
+
+logger = Logger(__name__)
 
 CRASHING = "workers.crashing"
 
@@ -48,10 +57,14 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis 
     """Return the finding if jobs fail. Doctor's findings on failures explain it, or are unusual."""
     _begin_incidents(context)
     _drop_incidents(context)
+    # `_any_failure` decides this one from the events.
     from_doctor = [finding for finding in from_doctor if finding.id != "jobs.failed"]
     finding = (
         _crashing(context) or _counted(context, from_doctor) or _uncounted(context, from_doctor)
     )
+    _log_counts(context)
+
+    # Incidents that are already over have now had their one chance of being reported.
     for runs in context.record.all_runs():
         if runs.failing and runs.failing.is_over:
             runs.excuse()
@@ -60,39 +73,60 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis 
     return finding or _any_failure(context)
 
 
+def _log_counts(context: QueueContext) -> None:
+    total = context.record.total
+    if logger.is_enabled and (total.pending or total.failing):
+        logger.debug(
+            "%s: failures: in_a_row=%d usual_share=%.3f below_threshold=%s incident=%s",
+            context.queue.name, total.failed_in_a_row, total.usual_share, total.windows,
+            total.failing,
+        )  # fmt: skip
+
+
 def _begin_incidents(context: QueueContext) -> None:
-    """Begin the incidents that only a round can see."""
+    """Begin the incidents that depend on more than the outcomes of jobs."""
     record = context.record
+
+    # A nightly job would take days to fail several times, so its first failure counts.
     for schedule in record.schedules.values():
         runs = schedule.runs
         if runs and runs.failed_in_a_row and not schedule.is_gone:
             is_rare = schedule.next_run - runs.last_run >= RARE_SECONDS
             if is_rare and len(record.kin_of(schedule)) < MANY_SCHEDULERS:
                 runs.begin_failing()
+
+    # With `failures=none`, an open alert must not hide the failure of another job name.
     notified = context.notified.get(FAILING)
     if context.queue.expected.tells_any_failure and notified and notified.id != "jobs.failed":
         for name in context.activity.failed_names.keys() & record.names.keys():
-            record.names[name].begin_failing()  # an open incident must not hide it
+            record.names[name].begin_failing()
+
     for runs in record.all_runs():
-        runs.check_streak(context.now, late_seconds(context.every))
+        runs.check_streak(context.now, context.late_seconds)
 
 
 def _drop_incidents(context: QueueContext) -> None:
-    """Drop the incidents that are over and need no message, or that have lapsed."""
+    """Drop the incidents that are over and need no alert, or that have lasted too long."""
     for runs in context.record.all_runs():
-        if (failing := runs.failing) is None:
+        failing = runs.failing
+        if failing is None:
             continue
         if failing.is_over:
-            # What began and ended between two rounds is still told, unless it is small or old.
+            # What began and ended between two rounds is still reported, unless it is small or old.
             is_small = failing.failed - failing.retried < LONG_STREAK
             is_old = (runs.last_failed or 0) < context.record.watched_since
             if is_small or is_old or FAILING in context.notified:
                 runs.excuse()
-        elif context.now - (failing.since if failing.completed_between else runs.last_run) > LAPSE:
+        elif failing.completed_between:
+            # A share of failures that stays for days is the new baseline.
+            if context.now - failing.since > LAPSE:
+                runs.excuse()
+                runs.learn(failing)
+                context.lapsed.add(FAILING)
+        elif context.now - runs.last_run > LAPSE:
+            # These jobs no longer run, so no success will ever end the incident.
             runs.excuse()
             context.lapsed.add(FAILING)
-            if failing.completed_between:
-                runs.learn(failing)
 
 
 def _subjects(record: Record) -> Subjects:
@@ -109,52 +143,102 @@ def _subjects(record: Record) -> Subjects:
 
 
 def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return one finding for all windows of the queue that have become an incident."""
-    record, total = context.record, context.record.total
+    """Return one finding for all incidents that the counts of the queue show."""
+    record = context.record
+    total = record.total
     subjects = _subjects(record)
-    if not (subjects or total.failing):
+    if not subjects and not total.failing:
         return None
-    most = max((runs.failed_lately for _name, runs in subjects.values()), default=0)
-    streak = total.failed_in_a_row
-    scheduled = {schedule.job_name for schedule in record.schedules.values()}
-    is_one_scheduler = [name in scheduled for name, _runs in subjects.values()] == [True]
-    is_total = streak >= min(LONG_STREAK, max(STREAK, max(most, total.failed_lately) / 2))
-    is_total = is_total and not (is_one_scheduler and most >= MOST * streak)
-    if is_total:
+
+    every_job_fails = _every_job_fails(record, subjects)
+    if every_job_fails:
         total.begin_failing()
-    was_wide = FAILING in context.notified and ALL_JOBS in context.notified[FAILING].subjects
-    if total.failing and (is_total or was_wide or most < MOST * total.failed_lately):
-        # The names that fail along with the whole queue are not news of their own.
-        for runs in record.all_runs()[1:] if is_total else record.names.values():
-            runs.excuse()
+
+    if every_job_fails or _is_queue_wide(context, subjects):
+        # Names that fail along with the queue are not reported separately.
+        # Schedulers still are, as long as some other jobs succeed.
+        covered = record.all_runs() if every_job_fails else record.names.values()
+        for runs in covered:
+            if runs is not total:
+                runs.excuse()
         subjects = {ALL_JOBS: (OTHER_NAMES, total), **_subjects(record)}
-    else:  # nor are the failures of a name a second incident of the queue
+    else:
+        # The failures of a name are not a second incident of the queue.
         total.failing = None
         total.forget_pending()
+
     context.certain.add(FAILING)
-    return _explained(_worded(context, subjects, is_total=is_total), context, from_doctor)
+    finding = _describe(context, subjects, every_job_fails=every_job_fails)
+    return _explained(finding, context, from_doctor)
 
 
-def _worded(context: QueueContext, subjects: Subjects, *, is_total: bool) -> Diagnosis:
+def _most_failures(subjects: Subjects) -> int:
+    return max((runs.failed_lately for _name, runs in subjects.values()), default=0)
+
+
+def _every_job_fails(record: Record, subjects: Subjects) -> bool:
+    streak = record.total.failed_in_a_row
+    of_one_subject = _most_failures(subjects)
+
+    # On a quiet queue, one broken scheduler produces a streak on its own.
+    if len(subjects) == 1 and of_one_subject >= MOST * streak:
+        ((name, _runs),) = subjects.values()
+        if any(schedule.job_name == name for schedule in record.schedules.values()):
+            return False
+
+    if streak >= LONG_STREAK:
+        return True
+    # Short streaks occur by chance in a long incident, so this must be at least half of it.
+    failures = max(of_one_subject, record.total.failed_lately)
+    return streak >= STREAK and streak >= failures / 2
+
+
+def _is_queue_wide(context: QueueContext, subjects: Subjects) -> bool:
+    total = context.record.total
+    if not total.failing:
+        return False
+    # An alert on the whole queue keeps its subject until it is resolved.
+    notified = context.notified.get(FAILING)
+    if notified and ALL_JOBS in notified.subjects:
+        return True
+    return _most_failures(subjects) < MOST * total.failed_lately
+
+
+def _describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
     since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
     names = sorted({name for name, _runs in subjects.values()})
+    # `--name` cannot select names that were grouped or shortened.
     if any("*" in name or name.endswith("…") for name in names):
-        names = []  # `--name` cannot select them
-    advice = (
-        expected.failure_advice(context.queue, context.commands, *by) for by in name_filters(names)
-    )
+        names = []
+    advice = [
+        expected.failure_advice(context.queue, context.commands, *options)
+        for options in name_filters(names)
+    ]
+
     evidence = [f"{subject}: {_counts(runs)}" for subject, (_name, runs) in subjects.items()]
     if ALL_JOBS in subjects:
-        named = context.record.names.items()
-        hit = [printable(name) for name, runs in named if name and (runs.last_failed or 0) >= since]
-        evidence[0] += f"; their names: {listed(hit, MAX_NAMES_SHOWN)}" if hit else ""
-    what = "jobs have begun to fail" if ALL_JOBS in subjects else "the jobs of some names fail"
-    if len(subjects) == 1 and ALL_JOBS not in subjects:
-        what = f"{shortened(next(iter(subjects)), 60)} fails"
+        affected = [
+            printable(name)
+            for name, runs in context.record.names.items()
+            if name and (runs.last_failed or 0) >= since
+        ]
+        if affected:
+            evidence[0] += f"; their names: {listed(affected, MAX_NAMES_SHOWN)}"
+
+    if every_job_fails:
+        what = "every job fails"
+    elif ALL_JOBS in subjects:
+        what = "jobs have begun to fail"
+    elif len(subjects) == 1:
+        (subject,) = subjects
+        what = f"{shortened(subject, 60)} fails"
+    else:
+        what = "the jobs of some names fail"
+
     return Diagnosis(
-        "jobs.failing" if is_total else "jobs.name_failing",
-        Severity.CRITICAL if is_total else Severity.SERIOUS,
-        "every job fails" if is_total else what,
+        "jobs.failing" if every_job_fails else "jobs.name_failing",
+        Severity.CRITICAL if every_job_fails else Severity.SERIOUS,
+        what,
         f"{context.queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
         "They have used up their attempts, and are not processed again by themselves.",
         "\n".join(dict.fromkeys(advice)),
@@ -200,16 +284,19 @@ def _explained(
 
 def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return doctor's finding if counts cannot show it: they have a gap, or jobs run in vain."""
-    record, notified = context.record, context.notified.get(FAILING)
+    record = context.record
+    notified = context.notified.get(FAILING)
     for finding in from_doctor:
         if finding.id == "jobs.stalling" and record.keeps_stalling(context.now):
             return replace(finding, severity=Severity.SERIOUS, subjects=(ALL_JOBS,))
         if finding.severity is Severity.MINOR:
             continue
+        # Jobs start but never finish. A few jobs in backoff are normal, though.
         if finding.id in PUT_BACK and record.is_fruitless(context.now, context.every):
             jobs = context.activity.retrying or context.queue.after.counts.get("delayed", 0)
             if jobs >= STREAK or finding.id != "jobs.retrying":
                 return replace(finding, severity=Severity.CRITICAL, subjects=(ALL_JOBS,))
+        # Trust doctor if events were missed, and keep such an alert open until a job succeeds.
         goes_on = notified and notified.id == finding.id and record.total.failed_in_a_row
         if goes_on or not context.activity.is_complete:
             return finding
@@ -218,11 +305,9 @@ def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagn
 
 def _any_failure(context: QueueContext) -> Diagnosis | None:
     """Return the finding of `failures=none`, which holds until a later job completes."""
-    total, recent, notified = (
-        context.record.total,
-        context.activity.recent,
-        context.notified.get(FAILING),
-    )
+    total = context.record.total
+    recent = context.activity.recent
+    notified = context.notified.get(FAILING)
     last = total.last_failed or 0
     if not context.queue.expected.tells_any_failure or last < context.record.watched_since - HOUR:
         return None
@@ -239,12 +324,19 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
 
 def _crashing(context: QueueContext) -> Diagnosis | None:
     """Return a finding if jobs keep stalling, and their workers keep being replaced."""
-    record, workers, notified = context.record, context.workers, context.notified.get(FAILING)
+    record = context.record
+    workers = context.workers
+    notified = context.notified.get(FAILING)
     if not record.keeps_stalling(context.now) or workers is None:
         return None
     youngest = min((worker.age or 0 for worker in workers), default=0)
-    if youngest >= context.now - record.stalls[1] and not (notified and notified.id == CRASHING):
+    # If all workers have outlived the stalls, they are not crashing.
+    has_new_worker = youngest < context.now - record.stalls[1]
+    is_open = notified is not None and notified.id == CRASHING
+    if not has_new_worker and not is_open:
         return None
+
+    # The crashes explain the failed jobs too.
     for runs in record.all_runs():
         runs.excuse()
     causes = ("a job crashes the process", "it runs out of memory", "a health check has it killed")

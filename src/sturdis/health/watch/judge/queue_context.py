@@ -7,6 +7,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSamples
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.stats.tally import Record
+from sturdis.health.watch.stats.traffic_baseline import late_seconds
 from sturdis.model.commands import Commands
 
 MAX_NAMES_SHOWN = 3
@@ -21,6 +22,7 @@ class QueueContext:
     activity: QueueActivity
     now: float
     every: float
+    """Seconds between two rounds."""
     commands: Commands
     notified: Mapping[str, Diagnosis]
     """The queue's open findings that have been notified, by `notices.symptom_of`."""
@@ -33,3 +35,8 @@ class QueueContext:
     """The symptoms that need no second round to confirm them."""
     lapsed: set[str] = field(default_factory=set)
     """The symptoms that have lasted so long that they are taken to be intended."""
+
+    @property
+    def late_seconds(self) -> float:
+        """The wait from which a job counts as late."""
+        return late_seconds(self.every)

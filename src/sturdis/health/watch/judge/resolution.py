@@ -20,8 +20,10 @@ from sturdis.text.units import counted
 
 ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
 
-FAILED_LEFT, DROPPED = "Over, but failed jobs are left", "Over, but jobs may be lost"
-REMOVED, IN_BACKOFF = "Over, but jobs were removed", "Over, but jobs are still in backoff"
+FAILED_LEFT = "Over, but failed jobs are left"
+DROPPED = "Over, but jobs may be lost"
+REMOVED = "Over, but jobs were removed"
+IN_BACKOFF = "Over, but jobs are still in backoff"
 
 MAX_NAME_FILTERS = 3
 """Maximum number of per-name retry commands. With more names, one covers the whole queue."""
@@ -52,60 +54,63 @@ def name_filters(job_names: Collection[str]) -> list[tuple[str, ...]]:
 
 
 def with_round(
-    toll: IncidentCounts | None, finding: Diagnosis, round_: Round
+    counts: IncidentCounts | None, finding: Diagnosis, round_: Round
 ) -> IncidentCounts | None:
-    """Add a round's job outcomes to a finding's toll; None until its queue has been read."""
+    """Add a round's job outcomes to a finding's counts; None until its queue has been read."""
     queue = round_.queues.get(finding.place)
     if queue is None:
-        return toll
-    activity, kept = round_.activity.get(finding.place, QueueActivity()), queue.failed_jobs
+        return counts
+    activity = round_.activity.get(finding.place, QueueActivity())
+    kept = queue.failed_jobs
     recent = activity.recent
-    if toll is None:
+    if counts is None:
         if finding.id in ABOUT_FAILURES:  # it took some failures to find it
             recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
         kept_before = max(0, kept - max(0, recent.failed - recent.retried))
-        toll = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
+        counts = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
         recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
-    is_named = toll.job_names and finding.job_names
+    is_named = counts.job_names and finding.job_names
     return replace(
-        toll,
-        most_kept=max(toll.most_kept, kept),
-        completed=toll.completed + recent.completed,
-        failed=toll.failed + recent.failed,
-        removed=toll.removed + recent.removed,
-        retried=toll.retried + recent.retried,
-        job_names=toll.job_names.union(finding.job_names) if is_named else frozenset(),
-        stalled=max(toll.stalled, stalled),
+        counts,
+        most_kept=max(counts.most_kept, kept),
+        completed=counts.completed + recent.completed,
+        failed=counts.failed + recent.failed,
+        removed=counts.removed + recent.removed,
+        retried=counts.retried + recent.retried,
+        job_names=counts.job_names.union(finding.job_names) if is_named else frozenset(),
+        stalled=max(counts.stalled, stalled),
     )
 
 
-def with_remains(end: Notice, toll: IncidentCounts, round_: Round, commands: Commands) -> Notice:
+def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: Commands) -> Notice:
     """Add to the end of a problem the failed, dropped and unfinished jobs that it leaves behind."""
     finding = end.finding
     queue = round_.queues.get(finding.place)
     kept = queue.failed_jobs if queue else 0
     # With a removeOnFail limit the `failed` set stops growing, so the events count too.
-    failed = max(toll.failed, toll.most_kept - toll.kept_before)
-    sentences, outcome, retry = [], "", ""
-    unretried = max(failed - toll.retried, kept - toll.kept_before, 0)
+    failed = max(counts.failed, counts.most_kept - counts.kept_before)
+    sentences = []
+    outcome = ""
+    retry = ""
+    unretried = max(failed - counts.retried, kept - counts.kept_before, 0)
     if queue and kept and (unretried or finding.id in ABOUT_FAILURES):
         meanwhile = f", and at least {unretried:,} failed meanwhile" if 0 < unretried < kept else ""
         sentences.append(f"The queue has {counted(kept, 'failed job')}{meanwhile}.")
-        hours = _hours_to_retry(toll, finding, round_)
-        filters = name_filters(toll.job_names)
+        hours = _hours_to_retry(counts, finding, round_)
+        filters = name_filters(counts.job_names)
         retry = "\n".join(_retry(commands, queue.queue, by_name, hours) for by_name in filters)
         outcome = FAILED_LEFT
     if queue and (in_backoff := _in_backoff(finding, queue, round_)):
         sentences.append(in_backoff)
         retry = f"{retry}\n{promote_advice(queue, commands)}".lstrip()
         outcome = outcome or IN_BACKOFF
-    if dropped := _dropped(toll, failed, kept):
+    if dropped := _dropped(counts, failed, kept):
         sentences.append(dropped)
         outcome = DROPPED
-    if toll.removed:
-        sentences.append(f"A client removed {counted(toll.removed, 'unfinished job')} meanwhile.")
-        if toll.removed > toll.completed:  # some applications cancel a few jobs all the time
+    if counts.removed:
+        sentences.append(f"A client removed {counted(counts.removed, 'unfinished job')} meanwhile.")
+        if counts.removed > counts.completed:  # some applications cancel a few jobs all the time
             outcome = outcome or REMOVED
     if queue and queue.after.waiting >= BACKLOG_JOBS:
         sentences.append(f"{jobs_are(queue.after.waiting)} still waiting.")
@@ -130,24 +135,29 @@ def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: in
     return f"{queue_task(commands, 'retry', queue, *filters, *recent)}    runs {which} again"
 
 
-def _hours_to_retry(toll: IncidentCounts, finding: Diagnosis, round_: Round) -> int:
+def _hours_to_retry(counts: IncidentCounts, finding: Diagnosis, round_: Round) -> int:
     """Return the `--since` of a retry in hours, to spare older failures; 0 retries all."""
-    since, activity = finding.since or 0, round_.activity.get(finding.place)
+    since = finding.since or 0
+    activity = round_.activity.get(finding.place)
     began_unwatched = activity is None or since <= activity.since
-    if not toll.kept_before or (began_unwatched and finding.id in ABOUT_FAILURES):
+    # There are no older failures to spare.
+    if not counts.kept_before:
+        return 0
+    # The older failures may be part of this incident.
+    if began_unwatched and finding.id in ABOUT_FAILURES:
         return 0
     return math.ceil((round_.at - since) / HOUR) + 1  # the message may be read an hour later
 
 
-def _dropped(toll: IncidentCounts, failed: int, kept: int) -> str:
-    if (gone := failed - max(toll.most_kept, toll.retried + kept)) > 0:
+def _dropped(counts: IncidentCounts, failed: int, kept: int) -> str:
+    if (gone := failed - max(counts.most_kept, counts.retried + kept)) > 0:
         return (
             f"At least {counted(gone, 'failed job')} {'is' if gone == 1 else 'are'} not in the "
             "queue. Unless somebody retried them, they were dropped, as by removeOnFail."
         )
-    if (unknown := toll.stalled - toll.completed - failed) > 0:
+    if (unknown := counts.stalled - counts.completed - failed) > 0:
         return (
-            f"Of {counted(toll.stalled, 'stalled job')}, {unknown:,} did not visibly complete. "
+            f"Of {counted(counts.stalled, 'stalled job')}, {unknown:,} did not visibly complete. "
             "With maxStalledCount 0 and removeOnFail, such jobs are dropped without running."
         )
     return ""

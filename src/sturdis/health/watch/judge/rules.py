@@ -1,6 +1,8 @@
-"""Turns doctor's findings and the history of each queue into alarms, and entries of the digest.
+"""Turns doctor's findings and the history of each queue into alerts, and entries of the digest.
 
-An alarm on the flow of jobs opens on a symptom: they wait, or they fail. Doctor only explains it.
+The invariant: a queue has at most one alert for each of two symptoms, which are that jobs wait
+(waiting.py) and that jobs fail (failing.py). Doctor's findings explain a symptom, and do not add
+alerts of their own for it. What is unusual but does no damage goes into the daily digest.
 """
 
 from collections import defaultdict
@@ -17,13 +19,16 @@ from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueConte
 from sturdis.health.watch.notices import FAILING, WAITING, symptom_of
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.stats.tally import Schedule, Tally, without_ids
-from sturdis.health.watch.stats.traffic_baseline import late_seconds
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import lasting, listed
 
-SCHEDULER_GONE, PRODUCER_STOPPED = "schedulers.gone", "producer.stopped"
+logger = Logger(__name__)
+
+SCHEDULER_GONE = "schedulers.gone"
+PRODUCER_STOPPED = "producer.stopped"
 
 FOLLOW_A_STOP = {"jobs.absent", "schedulers.overdue"}
 """The findings that are no news while the jobs of their queue wait anyway."""
@@ -54,49 +59,89 @@ def judge_round(
     incidents: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
     for finding in notified:
         incidents[finding.place][symptom_of(finding)] = finding
-    contexts, unusual = {}, []
-    for name in tallies.keys() & round_.queues.keys():
-        (tally, now), queue = tallies[name], round_.queues[name]
-        queue = replace(queue, expected=expectations.of(queue.queue))
-        activity = tally.end_round(queue.after, now)
-        workers = round_.workers_of(queue) if round_.sees_workers(queue) else None
-        context = contexts[name] = QueueContext(
-            queue, tally.record, activity, now, tally.every, commands, incidents[name],
-            workers, round_.is_stopped,
-        )  # fmt: skip
-        by_place[name] = [finding.about(queue.queue) for finding in judge(context, by_place[name])]
-        unusual += [finding.about(queue.queue) for finding in context.unusual]
+
+    activity = {}
+    unusual = []
+    lapsed: set[tuple[str, str]] = set()
+    certain: set[tuple[str, str]] = set()
+    for name in sorted(tallies.keys() & round_.queues.keys()):
+        tally, now = tallies[name]
+        samples = round_.queues[name]
+        samples = replace(samples, expected=expectations.of(samples.queue))
+        activity[name] = tally.end_round(samples.after, now)
+        context = QueueContext(
+            queue=samples,
+            record=tally.record,
+            activity=activity[name],
+            now=now,
+            every=tally.every,
+            commands=commands,
+            notified=incidents[name],
+            workers=round_.workers_of(samples) if round_.sees_workers(samples) else None,
+            is_server_stopped=round_.is_stopped,
+        )
+        alerts = judge(context, by_place[name])
+        _log_decision(context, by_place[name], alerts)
+        by_place[name] = [finding.about(samples.queue) for finding in alerts]
+        unusual += [finding.about(samples.queue) for finding in context.unusual]
+        lapsed.update((symptom, name) for symptom in context.lapsed)
+        certain.update((symptom, name) for symptom in context.certain)
+
     findings = ranked([finding for name in sorted(by_place) for finding in by_place[name]])
     return replace(
         round_,
         diagnoses=replace(round_.diagnoses, found=findings),
-        activity={name: contexts[name].activity for name in sorted(contexts)},
-        lapsed=frozenset((symptom, name) for name in contexts for symptom in contexts[name].lapsed),
-        certain=frozenset(
-            (symptom, name) for name in contexts for symptom in contexts[name].certain
-        ),
+        activity=activity,
+        lapsed=frozenset(lapsed),
+        certain=frozenset(certain),
         unusual=unusual,
     )
 
 
+def _log_decision(
+    context: QueueContext, from_doctor: Sequence[Diagnosis], alerts: Sequence[Diagnosis]
+) -> None:
+    if logger.is_enabled:
+        logger.debug(
+            "%s: waiting=%d wait=%.0fs all_events=%s doctor=%s kept=%s digest=%s",
+            context.queue.name,
+            context.queue.after.waiting,
+            context.activity.wait,
+            context.activity.is_complete,
+            [finding.id for finding in from_doctor],
+            [finding.id for finding in alerts],
+            [finding.id for finding in context.unusual],
+        )
+
+
 def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the findings of a queue, with at most one for each symptom."""
-    symptoms: dict[str, list[Diagnosis]] = {WAITING: [], FAILING: []}
-    others: list[Diagnosis] = []
-    for finding in from_doctor:
-        symptoms.get(symptom_of(finding), others).append(finding)
-    others = [*_with_absent(others, context), *_scheduler_gone(context)]
-    _producer_stopped(context)
-    fails = failing.judge(context, symptoms[FAILING])
-    failed_lately = context.now - (context.record.total.last_failed or 0) < late_seconds(
-        context.every
-    )
-    is_put_back = context.record.first_put_back or context.record.keeps_stalling(context.now)
-    is_failing = bool(fails and (failed_lately or is_put_back))
-    waits = waiting.judge(context, symptoms[WAITING], is_failing=is_failing)
-    explained = FOLLOW_A_STOP - context.notified.keys() if waits else ()
-    findings = filter(None, (waits, fails, *others))
-    return [finding for finding in findings if finding.id not in explained]
+    about_waiting = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
+    about_failing = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
+    others = [finding for finding in from_doctor if symptom_of(finding) not in (WAITING, FAILING)]
+    others = _with_absent(others, context)
+    others += _scheduler_gone(context)
+    _note_quiet_producer(context)
+
+    # Failures come first, because they can be the reason why other jobs wait.
+    failing_alert = failing.judge(context, about_failing)
+    is_failing = failing_alert is not None and _fails_right_now(context)
+    waiting_alert = waiting.judge(context, about_waiting, is_failing=is_failing)
+
+    findings = [finding for finding in (waiting_alert, failing_alert, *others) if finding]
+    if waiting_alert is None:
+        return findings
+    # An alert that was already sent stays, or it would look resolved.
+    consequences = FOLLOW_A_STOP - context.notified.keys()
+    return [finding for finding in findings if finding.id not in consequences]
+
+
+def _fails_right_now(context: QueueContext) -> bool:
+    record = context.record
+    if context.now - (record.total.last_failed or 0) < context.late_seconds:
+        return True
+    # Jobs that retry or stall have not reached `failed` yet, but they occupy the workers.
+    return bool(record.first_put_back) or record.keeps_stalling(context.now)
 
 
 def _last_completed(context: QueueContext, name: str) -> float:
@@ -114,53 +159,68 @@ def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagn
     record = context.record
     from_doctor = {finding.subjects: finding for finding in findings if finding.id == "jobs.absent"}
     findings = [finding for finding in findings if finding.id != "jobs.absent"]
-    notified = context.notified.get("jobs.absent")
     job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
-    for name, span in context.queue.expected.runs_every.items():
-        subject = expected.job_named(name)
-        last = _last_completed(context, name)
-        finding = from_doctor.get((subject,)) if context.now - last > span else None
-        if not (notified and subject in notified.subjects):  # it may have run unseen
-            last = max(last, record.since, record.last_gap)
-        if finding is None and context.now - last > span:
-            last = max(last, record.since)
-            finding = expected.no_run(
-                context.queue, name, context.now - last, last + span, context.commands
-            )
+    for name, interval in context.queue.expected.runs_every.items():
+        if context.now - _last_completed(context, name) <= interval:
+            continue
+        finding = from_doctor.get((expected.job_named(name),)) or _missed_run(
+            context, name, interval
+        )
         if finding:
             findings.append(expected.with_spelling(finding, without_ids(name), job_names))
     return findings
 
 
+def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
+    """Return the finding for a job that was not seen to complete within its interval."""
+    last_run = max(_last_completed(context, name), context.record.since)
+    notified = context.notified.get("jobs.absent")
+    is_open = notified is not None and expected.job_named(name) in notified.subjects
+    # It may have run while events were missed. That prevents an alert, but does not resolve one.
+    if not is_open:
+        last_run = max(last_run, context.record.last_gap)
+        if context.now - last_run <= interval:
+            return None
+    absence = context.now - last_run
+    return expected.no_run(context.queue, name, absence, last_run + interval, context.commands)
+
+
 def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
-    """Yield a finding if lasting schedulers are gone. Others that are gone are unusual."""
-    schedules, lasting_ones = context.record.schedules, []
+    """Yield a finding if permanent schedulers are gone. Forget the other ones that are gone."""
+    schedules = context.record.schedules
+    missing = []
     for member, schedule in [*schedules.items()]:
         absence = context.now - schedule.last_seen
         # A deployment may remove all schedulers, and add them again.
         if not schedule.is_gone or absence < min(waiting.DEPLOYMENT_SECONDS, 2 * context.every):
             continue
         if absence > LAPSE_SECONDS:
+            # Nobody has added it again, so it was removed on purpose.
             context.lapsed.add(SCHEDULER_GONE)
-        elif _is_lasting(schedule, context):
-            lasting_ones.append(schedule)
-            continue
-        elif not schedule.is_finite:
-            context.unusual.append(_gone([schedule], context))
-        del schedules[member]
-    if lasting_ones:
-        yield _gone(sorted(lasting_ones, key=lambda schedule: -schedule.last_seen), context)
+            del schedules[member]
+        elif _was_permanent(schedule, context):
+            missing.append(schedule)
+        else:
+            if not schedule.is_finite:
+                context.unusual.append(_gone([schedule], context))
+            del schedules[member]
+    if missing:
+        yield _gone(sorted(missing, key=lambda schedule: -schedule.last_seen), context)
 
 
-def _is_lasting(gone: Schedule, context: QueueContext) -> bool:
-    """Return whether a scheduler was meant to stay: it was old, had no end, and has no kin."""
+def _was_permanent(gone: Schedule, context: QueueContext) -> bool:
+    """Return whether a scheduler that is gone was meant to stay."""
     notified = context.notified.get(SCHEDULER_GONE)
     if notified and f"scheduler {gone.title}" in notified.subjects:
         return True
-    has_ended = gone.is_finite or gone.next_run < gone.last_seen - HOUR
-    was_there_first = gone.first_seen - context.record.watched_since < 1
-    is_old = was_there_first or gone.last_seen - gone.first_seen >= DAY
-    return is_old and not has_ended and all(other.is_gone for other in context.record.kin_of(gone))
+    # It had a limit or an end date, or had already stopped firing.
+    if gone.is_finite or gone.next_run < gone.last_seen - HOUR:
+        return False
+    # Similar schedulers remain, so the application adds and removes them, such as one per customer.
+    if not all(other.is_gone for other in context.record.kin_of(gone)):
+        return False
+    existed_at_start = gone.first_seen - context.record.watched_since < 1
+    return existed_at_start or gone.last_seen - gone.first_seen >= DAY
 
 
 def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
@@ -181,10 +241,12 @@ def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
     )
 
 
-def _producer_stopped(context: QueueContext) -> None:
+def _note_quiet_producer(context: QueueContext) -> None:
     """Note a quiet producer for the digest, since counts cannot tell it from a holiday."""
-    arrivals, notified = context.record.arrivals, context.notified.get(PRODUCER_STOPPED)
-    if notified and arrivals.last <= (notified.since or 0):  # an earlier release raised an alarm
+    arrivals = context.record.arrivals
+    notified = context.notified.get(PRODUCER_STOPPED)
+    # Close an alert that 0.3.0 has left open.
+    if notified and arrivals.last <= (notified.since or 0):
         context.lapsed.add(PRODUCER_STOPPED)
     if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):
         return

@@ -32,8 +32,12 @@ def is_troubled(
     if queue.waiting or queue.counts.get("paused"):
         if expected.accepted_wait is not None and tally.wait(queue, now) > expected.accepted_wait:
             return True
-        stands = now - record.waits.last_fetch >= SETTLE_SECONDS and not queue.is_limited
-        if queue.is_paused or (stands if has_workers else expected.workers == "always"):
+        if queue.is_paused:
+            return True
+        if not has_workers and expected.workers == "always":
+            return True
+        is_idle = now - record.waits.last_fetch >= SETTLE_SECONDS
+        if has_workers and is_idle and not queue.is_limited:
             return True
     if queue.counts.get("active") and not has_workers:
         return True

@@ -1,5 +1,8 @@
 """Decides when to send a finding, a reminder of it, and its resolution.
 
+The invariant: an alert is resolved only by rounds that could have detected it. A round that was
+unable to look leaves it open.
+
 The findings of a queue that share a symptom are one incident, which is tracked under one key.
 """
 
@@ -20,13 +23,18 @@ from sturdis.health.watch.notices import Kind, Notice, is_problem, key_of, sympt
 from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
 from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import listed
+
+logger = Logger(__name__)
 
 HOLD = 2
 """Consecutive rounds with a finding before it is sent, and without it before it is resolved."""
 
-FLAPPING_HOLD, LONGEST_HOLD = 15, 480
-"""Clear rounds that resolve a finding which has come back, and the cap as that doubles."""
+FLAPPING_HOLD = 15
+"""Clear rounds that resolve a finding which has come back. It doubles with each return."""
+
+LONGEST_HOLD = 480
 
 REMEMBERED = 60
 """A finding that reappears within this many rounds of its resolution counts as flapping."""
@@ -92,7 +100,8 @@ class Tracked(Struct, frozen=True):
     def hold(self) -> int:
         """How many rounds must confirm the finding's absence before it counts as resolved."""
         if self.ends:
-            return min(LONGEST_HOLD, FLAPPING_HOLD << min(self.ends - 1, 10))
+            doublings = min(self.ends - 1, 10)
+            return min(LONGEST_HOLD, FLAPPING_HOLD << doublings)
         # An outage is resolved at once, so that the restart appears in the same message.
         return 1 if self.finding.id == UNREACHABLE else HOLD
 
@@ -117,7 +126,8 @@ def advance(
         commands: Builds the retry commands in resolutions.
     """
     current = _current(tracked, findings)
-    after, due = {}, []
+    after = {}
+    due = []
     for key in {**current, **tracked}:
         entry: Tracked | None
         if key in current:
@@ -132,6 +142,7 @@ def advance(
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
             if entry and entry.notified_urgency and entry.absent >= entry.hold:
+                _log(entry, "resolved")
                 due.append(replace(_resolution(entry, round_, commands), incident=key))
                 entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
         if entry:
@@ -140,13 +151,20 @@ def advance(
     return after, [_with_open_problems(notice, still_open) for notice in due]
 
 
+def _log(tracked: Tracked, decision: str) -> None:
+    logger.debug(
+        "%s on %s: %s", tracked.finding.id, tracked.finding.place or "the server", decision
+    )
+
+
 def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
     """Return a round's findings by key. A symptom keeps its key whatever explains it now."""
     by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
     keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
     current: dict[str, Diagnosis] = {}
     for finding in findings:
-        key, symptom = key_of(finding), symptom_of(finding)
+        key = key_of(finding)
+        symptom = symptom_of(finding)
         if symptom in (notices.WAITING, notices.FAILING):
             key = keys.setdefault((symptom, finding.place), key)
         current[key] = _merged(current[key], finding) if key in current else finding
@@ -214,7 +232,8 @@ def _remark(tracked: Tracked) -> str:
 
 def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
     """Return the notice that a finding has ended, with how it ended and what is left to do."""
-    finding, how = tracked.notified_as or tracked.finding, _resolution_note(tracked)
+    finding = tracked.notified_as or tracked.finding
+    how = _resolution_note(tracked)
     end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
     if tracked.toll and is_problem(finding):
         return resolution.with_remains(end, tracked.toll, round_, commands)
@@ -234,35 +253,65 @@ def _resolution_note(tracked: Tracked) -> str:
 
 
 def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
+    """Update a finding that this round detected."""
     before = before or Tracked(finding)
-    since = before.finding.since if before.is_open else finding.since
-    is_same = not before.notified_urgency or urgency(before.finding) == urgency(finding)
-    # A flapping subject is notified again only after a long absence.
-    notified_subjects = {
-        subject: 0 if subject in finding.subjects else absent + 1
-        for subject, absent in before.notified_subjects.items()
-        if before.notified_urgency and absent < FLAPPING_HOLD
-    }
-    if before.notified_urgency and not before.notified_as and finding.id == "jobs.failing":
-        notified_subjects |= dict.fromkeys(finding.subjects, 0)  # 0.3.0 gave it other subjects
-    earlier = before.finding.subjects if before.consecutive_rounds else ()
-    confirmed = {*(finding.subjects if _is_certain(finding, round_) else earlier)}
-    confirmed -= notified_subjects.keys()
+
+    # An open incident keeps its start and its counts.
+    since = finding.since
+    counts = None
+    if before.is_open:
+        since = before.finding.since
+        counts = before.toll
+
+    consecutive_rounds = before.consecutive_rounds + 1
+    notified_as = None
+    if before.notified_urgency:
+        notified_as = before.notified_as or before.finding
+        # A change of urgency must be confirmed like a new finding.
+        if urgency(before.finding) != urgency(finding):
+            consecutive_rounds = 1
+
+    notified_subjects = _notified_subjects(before, finding)
+    confirmed = _confirmed_subjects(before, finding, round_)
     return replace(
         before,
         finding=replace(finding, since=since or round_.at),
         blind_spots=round_.harmless_spots(finding),
-        consecutive_rounds=before.consecutive_rounds + 1 if is_same else 1,
+        consecutive_rounds=consecutive_rounds,
         absent=0,
         seen_at=round_.at,
         is_deleted=False,
         is_cured=False,
-        toll=resolution.with_round(before.toll if before.is_open else None, finding, round_),
+        toll=resolution.with_round(counts, finding, round_),
         has_lapsed=False,
-        notified_as=before.notified_as or before.finding if before.notified_urgency else None,
+        notified_as=notified_as,
         notified_subjects=notified_subjects,
-        new_subjects=tuple(subject for subject in finding.subjects if subject in confirmed),
+        new_subjects=tuple(subject for subject in confirmed if subject not in notified_subjects),
     )
+
+
+def _notified_subjects(before: Tracked, finding: Diagnosis) -> dict[str, int]:
+    """Return the subjects that need no new notification, each with its absent rounds."""
+    if not before.notified_urgency:
+        return {}
+    subjects = {}
+    for subject, absent in before.notified_subjects.items():
+        # A flapping subject is notified again only after a long absence.
+        if absent < FLAPPING_HOLD:
+            subjects[subject] = 0 if subject in finding.subjects else absent + 1
+    # 0.3.0 has sent this alert, but stored other subjects for it.
+    if not before.notified_as and finding.id == "jobs.failing":
+        subjects |= dict.fromkeys(finding.subjects, 0)
+    return subjects
+
+
+def _confirmed_subjects(before: Tracked, finding: Diagnosis, round_: Round) -> list[str]:
+    """Return the subjects that are certain, or that the previous round detected too."""
+    if _is_certain(finding, round_):
+        return [*finding.subjects]
+    if not before.consecutive_rounds:
+        return []
+    return [subject for subject in finding.subjects if subject in before.finding.subjects]
 
 
 def _is_certain(finding: Diagnosis, round_: Round) -> bool:
@@ -270,45 +319,63 @@ def _is_certain(finding: Diagnosis, round_: Round) -> bool:
 
 
 def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind | None:
-    finding, now = tracked.finding, round_.at
+    finding = tracked.finding
     if tracked.consecutive_rounds < HOLD and not _is_certain(finding, round_):
+        _log(tracked, "not sent until the next check confirms it")
         return None
     if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
+        _log(tracked, "to be sent, because it is new, is worse or has spread")
         return "problem" if is_problem(finding) else "risk"
     is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
-    return "reminder" if is_critical and now - tracked.notified_at >= repeat_seconds else None
+    if is_critical and round_.at - tracked.notified_at >= repeat_seconds:
+        _log(tracked, "a reminder is due")
+        return "reminder"
+    _log(tracked, "already sent")
+    return None
 
 
 def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
     """Update a finding that this round did not detect. Return None to forget it."""
     finding = tracked.finding
+
+    # No alert is open. A resolved finding is remembered for a while, to detect flapping.
     if not tracked.notified_urgency:
-        is_remembered = tracked.ends and tracked.absent < REMEMBERED
-        remembered = replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
-        return remembered if is_remembered else None
+        if tracked.ends and tracked.absent < REMEMBERED:
+            return replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
+        return None
+
     is_ruled_out = round_.rules_out(finding, tracked.blind_spots)
-    # after a full check, sampling rounds may confirm the end
-    if is_ruled_out and round_.has_all_keys:
+    if not is_ruled_out:
+        _log(tracked, "stays open, because this check could not have detected it")
+    elif round_.has_all_keys:
+        # After one check of all keys, rounds that only sample may confirm the end.
         tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
+
+    # Some findings can disappear without a fix. If there are jobs to run, wait for their outcome.
     has_lapsed = tracked.has_lapsed or (symptom_of(finding), finding.place) in round_.lapsed
+    needs_evidence = finding.id in DOUBTS and not tracked.is_cured and not has_lapsed
     queue = round_.queues.get(finding.place)
-    if queue and finding.id in DOUBTS and not (tracked.is_cured or has_lapsed):
-        tracked = replace(tracked, is_cured=_shows_cure(tracked, queue, round_))
-        # While there are jobs to run, wait for their outcome before resolving it.
+    if queue and needs_evidence:
+        tracked = replace(tracked, is_cured=_works_again(tracked, queue, round_))
         has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
-        is_ruled_out = is_ruled_out and (tracked.is_cured or not has_work)
+        if has_work and not tracked.is_cured:
+            _log(tracked, "stays open until the queue is seen to work again")
+            is_ruled_out = False
+
+    if is_ruled_out:
+        tracked = replace(tracked, absent=tracked.absent + 1)
     return replace(
         tracked,
         consecutive_rounds=0,
-        absent=tracked.absent + is_ruled_out,
         toll=resolution.with_round(tracked.toll, finding, round_),
         has_lapsed=has_lapsed,
     )
 
 
-def _shows_cure(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
+def _works_again(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
     """Return whether the queue was resumed, or a job was fetched or completed, as is needed."""
-    finding, history = tracked.finding, queue.history or History()
+    finding = tracked.finding
+    history = queue.history or History()
     activity = round_.activity.get(finding.place, QueueActivity())
     if DOUBTS[finding.id] == notices.STILL_PAUSED:
         return not queue.after.is_paused
@@ -316,6 +383,11 @@ def _shows_cure(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
         ends = [round_.at - age for age in history.completions]
         last = max([activity.total.last_completed or 0, *ends])
         return bool(activity.recent.completed) or last > (finding.since or 0)
-    seconds = round_.at - tracked.seen_at + 1  # 1 s of slack, as rounds vary in length
-    has_worked = activity.started or (history.last_work is not None and history.last_work < seconds)
-    return bool(has_worked or (finding.id == "workers.none" and round_.workers_of(queue)))
+
+    if activity.started:
+        return True
+    # Allow an extra second, since rounds vary in length.
+    since_detection = round_.at - tracked.seen_at + 1
+    if history.last_work is not None and history.last_work < since_detection:
+        return True
+    return finding.id == "workers.none" and bool(round_.workers_of(queue))

@@ -72,10 +72,12 @@ def compare(
     reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
     if UNREACHABLE in reported:
         return before, [], round_
-    followers, lapsed = _followers(before.followers, round_), round_.lapsed
+    followers = _followers(before.followers, round_)
+    lapsed = round_.lapsed
     for name, group in followers.items():
         if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS:
-            followers[name], lapsed = Followers(), lapsed | {(name, "")}
+            followers[name] = Followers()
+            lapsed = lapsed | {(name, "")}
     # A configured backup must be readable, even if this watcher has never read it.
     expected = before.visible | {"archive"} if has_store else before.visible
     findings = [*_hidden(expected, round_, commands, reported)]

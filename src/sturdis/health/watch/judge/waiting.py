@@ -1,4 +1,9 @@
-"""Decides whether the jobs of a queue wait so that somebody must be told, and words it."""
+"""Decides whether the jobs of a queue wait long enough for an alert.
+
+The invariant: the number of waiting jobs alone never causes an alert. Either the queue is stopped
+for longer than a deployment takes, or jobs wait longer than the user's limit. Without such a limit,
+the wait is compared with the queue's own past.
+"""
 
 from collections.abc import Sequence
 
@@ -14,9 +19,12 @@ from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.notices import WAITING
 from sturdis.health.watch.stats.tally import OTHER_NAMES
-from sturdis.health.watch.stats.traffic_baseline import Backlog, late_seconds
+from sturdis.health.watch.stats.traffic_baseline import Backlog
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import lasting, lasting_precisely, listed, printable
+
+logger = Logger(__name__)
 
 BACKLOG = "queue.backlog"
 
@@ -33,8 +41,11 @@ MANY_JOBS = 8
 FALLEN = 0.7
 """Throughput has fallen if it is below this share of what it was before the backlog."""
 
-STANDING, STANDING_WITH_FEW, GROWING, DRAINING = 0.5, 6, 2, 24
-"""The wait that is too long in each state of a backlog, in multiples of `late_seconds`."""
+# The wait that is too long in each state of a backlog, in multiples of `late_seconds`.
+STANDING = 0.5
+STANDING_WITH_FEW = 6
+GROWING = 2
+DRAINING = 24
 
 
 def judge(
@@ -47,86 +58,150 @@ def judge(
         from_doctor: Its findings on waiting jobs, the worst first.
         is_failing: Whether its jobs fail just now, which accounts for a backlog.
     """
-    backlog, accepted = context.record.waits.backlog, context.queue.expected.accepted_wait
     stop = _stop(context, from_doctor)
-    fetched_after = max(context.record.watched_since, context.now - context.every)
-    is_stopped = stop or context.is_server_stopped or context.queue.after.is_paused
-    if not is_stopped and (context.workers or context.record.waits.last_fetch > fetched_after):
-        context.record.last_served = context.now
-    if backlog and is_stopped:
-        backlog.explain(context.now)
+    _note_service(context, has_stop=stop is not None)
+
     if stop:
-        return stop if _outlasts_deployment(context, stop) else context.notified.get(WAITING)
-    if accepted is not None:  # doctor has left out the waits that are expected
-        return next(iter(from_doctor), None) if context.activity.wait > accepted else None
-    is_late = backlog and not is_failing and _is_late(context, backlog, from_doctor)
-    goes_on = WAITING in context.notified and backlog and (backlog.is_late or backlog.is_explained)
-    if backlog is None or not (goes_on or is_late):
-        _note_unusual(context, from_doctor)
+        if _outlasts_deployment(context, stop):
+            return stop
+        # Keep an open alert open, but start no new one.
+        logger.debug("%s: %s may be a deployment, so no new alert", context.queue.name, stop.id)
+        return context.notified.get(WAITING)
+
+    # The user's limit replaces the learned one. Doctor has already applied it to its findings.
+    accepted_wait = context.queue.expected.accepted_wait
+    if accepted_wait is not None:
+        if from_doctor and context.activity.wait > accepted_wait:
+            return from_doctor[0]
         return None
-    backlog.is_late = True
-    finding = _backlog(context, backlog)
-    for cause in from_doctor:
-        if cause.id != finding.id:
-            return replace(cause, severity=Severity.SERIOUS)
-        if not _slow_jobs(context, backlog):
-            return replace(finding, why=cause.why, do=cause.do)
-    return finding
+
+    backlog = context.record.waits.backlog
+    if backlog and _needs_alert(context, backlog, from_doctor, is_failing=is_failing):
+        backlog.is_late = True
+        return _with_cause(context, backlog, from_doctor)
+    _note_unusual(context, from_doctor)
+    return None
 
 
 def _stop(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return doctor's finding if it shows for certain that the queue is stopped."""
     for finding in from_doctor:
-        is_late = context.now - (finding.since or context.now) >= late_seconds(context.every)
-        if finding.id == "queue.paused" and is_late:
+        age = context.now - (finding.since or context.now)
+        if finding.id == "queue.paused" and age >= context.late_seconds:
             return replace(finding, severity=Severity.CRITICAL)
         if finding.id not in ONLY_SLOW and finding.severity is not Severity.MINOR:
             return finding
     return None
 
 
+def _note_service(context: QueueContext, *, has_stop: bool) -> None:
+    """Record whether workers serve the queue in this round."""
+    record = context.record
+    if has_stop or context.is_server_stopped or context.queue.after.is_paused:
+        # What piles up now says nothing about the speed of the workers.
+        if record.waits.backlog:
+            record.waits.backlog.explain(context.now)
+        return
+    round_began = max(record.watched_since, context.now - context.every)
+    if context.workers or record.waits.last_fetch > round_began:
+        record.last_served = context.now
+
+
 def _outlasts_deployment(context: QueueContext, stop: Diagnosis) -> bool:
+    # Workers are taking jobs, so they are not being replaced.
     if context.workers and context.activity.started:
-        return True  # they work, so they are not being replaced
-    if context.activity.wait > (context.queue.expected.accepted_wait or float("inf")):
         return True
-    # A queue whose workers were never seen has only the age of its jobs to go by.
-    added_ms = context.queue.after.added_ms
-    age = context.now - (added_ms / 1000 if added_ms else stop.since or 0)
-    is_old = age >= min(DEPLOYMENT_SECONDS, 2 * context.every)
-    return is_old and context.now - context.record.last_served >= DEPLOYMENT_SECONDS
+    # The user's limit also applies during a deployment.
+    accepted_wait = context.queue.expected.accepted_wait
+    if accepted_wait and context.activity.wait > accepted_wait:
+        return True
+    if context.now - context.record.last_served < DEPLOYMENT_SECONDS:
+        return False
+
+    # If its workers were never seen, only the age of the next job shows how long they are away.
+    waiting_since = stop.since or 0
+    if added_ms := context.queue.after.added_ms:
+        waiting_since = added_ms / 1000
+    return context.now - waiting_since >= min(DEPLOYMENT_SECONDS, 2 * context.every)
 
 
-def _is_late(context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]) -> bool:
-    """Return whether a backlog does harm: the queue stands, has slowed down, or stays behind."""
-    waits, late = context.record.waits, late_seconds(context.every)
-    is_long = context.queue.after.waiting >= MANY_JOBS
-    counted = context.now - (backlog.counted_since or context.now)
+def _needs_alert(
+    context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis], *, is_failing: bool
+) -> bool:
+    # An open alert lasts until its backlog is gone.
+    if WAITING in context.notified and (backlog.is_late or backlog.is_explained):
+        return True
+    if is_failing:
+        logger.debug("%s: the alert on failing jobs covers the backlog", context.queue.name)
+        return False
+    reason = _why_late(context, backlog, from_doctor)
+    logger.debug("%s: backlog: %s", context.queue.name, reason or "within its usual limits")
+    return reason is not None
+
+
+def _why_late(
+    context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
+) -> str | None:
+    """Return why a backlog is a problem, for the debug log; None if it is not."""
+    waits = context.record.waits
+    late = context.late_seconds
+    has_many_jobs = context.queue.after.waiting >= MANY_JOBS
+    observed_seconds = context.now - (backlog.counted_since or context.now)
+    # A job that always runs long holds others up, so the limits below grow with it.
     longest_run = max((runs.duration for runs in context.record.names.values()), default=0)
-    if not context.activity.is_complete:  # the fetches are not known, so doctor's sample decides
-        causes = (finding for finding in from_doctor if finding.id != BACKLOG)
-        if any(cause.severity is not Severity.MINOR for cause in causes):
-            return True
+
+    if not context.activity.is_complete:
+        # Events were missed, so the fetches are unknown and doctor's sample decides.
+        for cause in from_doctor:
+            if cause.id != BACKLOG and cause.severity is not Severity.MINOR:
+                return f"doctor found {cause.id}"
     elif not context.queue.after.is_limited:
-        patience = late * (STANDING if is_long and longest_run else STANDING_WITH_FEW)
-        if min(counted, context.now - waits.last_fetch) >= max(patience, 5 * longest_run):
-            return True
-        has_fallen = backlog.fetched < FALLEN * waits.usual_jobs * counted / context.every
-        has_fallen &= counted >= FEW * longest_run  # a job that always runs long holds others up
-        if is_long and counted >= late and (has_fallen or _slow_jobs(context, backlog)):
-            return True
-    grows = is_long and backlog.growths > FEW and context.now - backlog.last_growth < late
-    limit = max(late * (GROWING if grows else DRAINING), 2 * waits.usual_peak, FEW * longest_run)
-    return min(counted, context.activity.wait) >= limit
+        # Wait longer if few jobs are affected, or if their usual duration is unknown.
+        factor = STANDING if has_many_jobs and longest_run else STANDING_WITH_FEW
+        idle_seconds = min(observed_seconds, context.now - waits.last_fetch)
+        if idle_seconds >= max(late * factor, 5 * longest_run):
+            return "no job is fetched"
+
+        if has_many_jobs and observed_seconds >= late:
+            fewest_fetches = FALLEN * waits.usual_jobs * observed_seconds / context.every
+            if backlog.fetched < fewest_fetches and observed_seconds >= FEW * longest_run:
+                return "throughput has fallen"
+            if _slow_jobs(context, backlog):
+                return "jobs take longer than usual"
+
+    # The workers seem fine. A batch that is draining gets more time than a backlog that grows.
+    has_grown_lately = context.now - backlog.last_growth < late
+    is_growing = has_many_jobs and backlog.growths > FEW and has_grown_lately
+    factor = GROWING if is_growing else DRAINING
+    limit = max(late * factor, 2 * waits.usual_peak, FEW * longest_run)
+    if min(observed_seconds, context.activity.wait) >= limit:
+        return f"jobs wait longer than {limit:.0f}s"
+    return None
+
+
+def _with_cause(
+    context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
+) -> Diagnosis:
+    """Return the finding on a backlog, with the most specific explanation that is known."""
+    finding = _backlog(context, backlog)
+    for cause in from_doctor:
+        if cause.id != BACKLOG:
+            return replace(cause, severity=Severity.SERIOUS)
+        # Doctor's explanation is better, unless the history shows that jobs became slower.
+        if not _slow_jobs(context, backlog):
+            return replace(finding, why=cause.why, do=cause.do)
+    return finding
 
 
 def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> None:
-    backlog, usual = context.record.waits.backlog, 2 * context.record.waits.usual_peak
-    is_longest = (
-        backlog and context.activity.wait >= backlog.longest_wait and not backlog.is_explained
-    )
-    if backlog and is_longest and context.activity.wait >= max(late_seconds(context.every), usual):
-        context.unusual.append(_backlog(context, backlog))
+    waits = context.record.waits
+    backlog = waits.backlog
+    if backlog and not backlog.is_explained:
+        # The digest keeps the last entry, which should show the backlog at its worst.
+        is_at_peak = context.activity.wait >= backlog.longest_wait
+        is_unusual = context.activity.wait >= max(context.late_seconds, 2 * waits.usual_peak)
+        if is_at_peak and is_unusual:
+            context.unusual.append(_backlog(context, backlog))
     context.unusual += (cause for cause in from_doctor if cause.id in UNUSUAL)
 
 
@@ -141,22 +216,27 @@ def _slow_jobs(context: QueueContext, backlog: Backlog) -> list[str]:
 
 
 def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
-    queue, waits, wait = context.queue, context.record.waits, lasting(context.activity.wait)
+    queue = context.queue
+    waits = context.record.waits
+    wait = lasting(context.activity.wait)
     evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the next for {wait}"
     if waits.usual is not None:
         evidence += f" (usually {lasting_precisely(waits.usual)})"
-    what, do = "jobs wait too long", "run more workers, or give bulk jobs their own queue"
+    what = "jobs wait too long"
+    do = "run more workers, or give bulk jobs their own queue"
     why = "The counts show no cause: more jobs may arrive, or workers be fewer or limited."
     if slow := _slow_jobs(context, backlog):
         what = "jobs take longer than usual, and others wait for them"
         evidence += f"; {listed(slow, MAX_NAMES_SHOWN)}"
         why = possible(("a service that they call is slow", "a deployment made them slower"))
         do = "find out what these jobs wait for; more workers help only if that is not overloaded"
-    elif context.now - waits.last_fetch >= STANDING * late_seconds(context.every):
-        what, why = "jobs wait, and none is fetched", f"Unless active jobs take so long, {HANGS}."
+    elif context.now - waits.last_fetch >= STANDING * context.late_seconds:
+        what = "jobs wait, and none is fetched"
+        why = f"Unless active jobs take so long, {HANGS}."
         do = RESTART
     elif backlog.is_explained and queue.after.waiting < backlog.most_jobs:
-        what, why = "the backlog of an outage is draining", "Its workers fetch jobs again."
+        what = "the backlog of an outage is draining"
+        why = "Its workers fetch jobs again."
     show = queue_task(context.commands, "show", queue.queue)
     do += f"\n{show}    shows whether the backlog shrinks"
     do += f"\n{expected.wait_hint(queue.queue, context.activity.wait)}"

@@ -2,7 +2,9 @@
 
 A window opens with a failure, and stays open while the share of failures in it is unusual. If it
 collects enough of them, the jobs are failing. Otherwise it closes, and only then do its jobs join
-the baseline. So the baseline holds neither the present nor an earlier incident.
+the baseline.
+
+The invariant: the baseline holds neither the present nor an earlier incident.
 
 Times are Unix seconds by the server's clock.
 """
@@ -30,10 +32,10 @@ class Limit(NamedTuple):
 
 
 LIMITS = {
-    "most": Limit(0.5, 12, 6, 50),
-    "many": Limit(0.14, 22, 10, 100),
-    "some": Limit(0.03, 200, 1, 200),
-    "new": Limit(0.1, 12, 5, 50),
+    "most": Limit(share=0.5, jobs=12, occasions=6, mass=50),
+    "many": Limit(share=0.14, jobs=22, occasions=10, mass=100),
+    "some": Limit(share=0.03, jobs=200, occasions=1, mass=200),
+    "new": Limit(share=0.1, jobs=12, occasions=5, mass=50),
 }
 """The windows by name. `new` counts only the errors that the baseline does not have."""
 
@@ -46,8 +48,14 @@ OCCASION_SECONDS = 50
 WINDOW_SECONDS = 6 * HOUR
 """The age at which a window closes whatever its share."""
 
-STREAK, NEW_STREAK, LONG_STREAK = 5, 10, 20
-"""Failures in a row that count: if spread out, if their error is new, and if nothing follows."""
+STREAK = 5
+"""Failures in a row that count if they are spread over time."""
+
+NEW_STREAK = 10
+"""Failures in a row that count if their error is new."""
+
+LONG_STREAK = 20
+"""Failures in a row that count if no success follows them."""
 
 FALSE_ALARM_SECONDS = 90 * DAY
 """A streak is an incident if it would occur by chance less than once in this time."""
@@ -59,13 +67,17 @@ its own, for each of its failures: a long incident has more chances of a lucky s
 RARE_SECONDS = 600
 """For jobs that run at least this far apart, a single success ends a streak."""
 
-MIN_RUNS, REMEMBERED_RUNS = 20, 1_000
-"""The runs from which there is a baseline, and about how many of the newest it holds."""
+MIN_RUNS = 20
+"""The runs from which there is a baseline."""
+
+REMEMBERED_RUNS = 1_000
+"""About how many of the newest runs the baseline holds."""
 
 MAX_ERRORS = 30
 """With this many different errors, another one is no news."""
 
-LATEST_DURATIONS, SLOW_FACTOR = 5, 4
+LATEST_DURATIONS = 5
+SLOW_FACTOR = 4
 """Jobs are slow if the median of the last 5 runs is 4 times the average."""
 
 
@@ -151,39 +163,55 @@ class Runs(Struct, omit_defaults=True):
 
         Each run of a scheduler is an occasion of its own, since no user repeats it.
         """
-        is_occasion = is_scheduler or at - self.last_occasion >= OCCASION_SECONDS
-        self.last_occasion = at if is_occasion else self.last_occasion
-        self.failed, self.last_failed = self.failed + 1, at
+        self.failed += 1
+        self.last_failed = at
         if not self.failed_in_a_row:
-            self.first_in_row, self.occasions_in_row = at, 0
+            self.first_in_row = at
+            self.occasions_in_row = 0
         self.failed_in_a_row += 1
-        self.occasions_in_row += is_occasion
-        if failing := self.failing:
-            failing.failed, failing.completed_in_a_row = failing.failed + 1, 0
-            self._weigh(failing, has_failed=True)
-            return
-        is_usual = len(self.errors) >= MAX_ERRORS or self.errors.setdefault(error, False)
-        is_new = not is_usual and self.usual_runs >= MIN_RUNS
-        self.pending = self.pending or Window(at)
-        self.pending.failed += 1
-        for name, limit in LIMITS.items():
-            if is_new or name != "new":
-                window = self.windows.setdefault(name, Window(at))
-                window.failed += 1
-                window.occasions += is_occasion
-                has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
-                if has_lasted or window.failed >= limit.mass:
-                    self.begin_failing(window)
-                    return
-        if self._is_streak_unlikely(at, FEW if is_scheduler else STREAK):
+        is_occasion = is_scheduler or at - self.last_occasion >= OCCASION_SECONDS
+        if is_occasion:
+            self.last_occasion = at
+            self.occasions_in_row += 1
+
+        if self.failing:
+            self.failing.failed += 1
+            self.failing.completed_in_a_row = 0
+            self._weigh(self.failing, has_failed=True)
+        elif full_window := self._add_to_windows(at, error, is_occasion=is_occasion):
+            self.begin_failing(full_window)
+        elif self._is_streak_unlikely(at, FEW if is_scheduler else STREAK):
             self.begin_failing()
 
-    def _is_streak_unlikely(self, at: float, least: int) -> bool:
-        occasions = max(FEW, 1.5 * self.usual_occasions)
-        if self.failed_in_a_row < least or self.occasions_in_row < occasions:
+    def _add_to_windows(self, at: float, error: str, *, is_occasion: bool) -> Window | None:
+        """Count a failure outside an incident. Return the first window that reaches its limit."""
+        is_usual_error = len(self.errors) >= MAX_ERRORS or self.errors.setdefault(error, False)
+        # Without a baseline, every error would be new.
+        is_new_error = not is_usual_error and self.usual_runs >= MIN_RUNS
+        self.pending = self.pending or Window(at)
+        self.pending.failed += 1
+
+        for name, limit in LIMITS.items():
+            if name == "new" and not is_new_error:
+                continue
+            window = self.windows.setdefault(name, Window(at))
+            window.failed += 1
+            if is_occasion:
+                window.occasions += 1
+            has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
+            if has_lasted or window.failed >= limit.mass:
+                return window
+        return None
+
+    def _is_streak_unlikely(self, at: float, fewest_failures: int) -> bool:
+        # It must be clearly longer than any streak that turned out to be harmless.
+        fewest_occasions = max(FEW, 1.5 * self.usual_occasions)
+        if self.failed_in_a_row < fewest_failures or self.occasions_in_row < fewest_occasions:
             return False
+        # Frequent jobs have more chances of a streak, so theirs must be less likely.
         interval = max(1.0, (at - self.first_in_row) / (self.occasions_in_row - 1))
-        return self.usual_share**self.occasions_in_row <= interval / FALSE_ALARM_SECONDS
+        probability = self.usual_share**self.occasions_in_row
+        return probability <= interval / FALSE_ALARM_SECONDS
 
     def check_streak(self, now: float, patience: float) -> None:
         """After a round, take a quick streak for an incident if no success has followed it."""
@@ -205,10 +233,12 @@ class Runs(Struct, omit_defaults=True):
 
     def complete(self, at: float, named: "Runs | None" = None) -> None:
         """Count a completed job. If those of its name, `named`, fail more often, that is usual."""
-        self.completed, self.last_completed = self.completed + 1, at
+        self.completed += 1
+        self.last_completed = at
         if self.failed_in_a_row and not self.failing:
             self.usual_occasions = max(self.usual_occasions, self.occasions_in_row)
-        self.failed_in_a_row, self.is_suspect = 0, False
+        self.failed_in_a_row = 0
+        self.is_suspect = False
         if failing := self.failing:
             failing.completed += 1
             failing.completed_in_a_row += 1
@@ -232,21 +262,31 @@ class Runs(Struct, omit_defaults=True):
         """Return the share of failures that keeps a window open."""
         if self.usual_runs < MIN_RUNS:
             return LIMITS["most"].share
+        # A new error has no usual share.
+        if name == "new":
+            return LIMITS[name].share
         usual = (self.usual_failures + 2) / (self.usual_runs + 5)  # a short past proves little
-        unusual = 0 if name == "new" else min(USUAL_FACTOR * usual, (1 + usual) / 2)
+        # The second limit keeps the result below 100% where most jobs usually fail.
+        unusual = min(USUAL_FACTOR * usual, (1 + usual) / 2)
         return max(LIMITS[name].share, unusual)
 
     def _weigh(self, failing: Failing, *, has_failed: bool) -> None:
         """Add an outcome to the evidence that an incident is over: a sequential test."""
-        share = min(0.97, failing.failed / (failing.failed + failing.completed_between))
-        share, usual = max(share, self.least_share("some")), self.usual_share
-        odds = usual / share if has_failed else (1 - usual) / (1 - share)
+        # The cap keeps a single success from being infinitely strong evidence.
+        incident_share = min(0.97, failing.failed / (failing.failed + failing.completed_between))
+        incident_share = max(incident_share, self.least_share("some"))
+        if has_failed:
+            odds = self.usual_share / incident_share
+        else:
+            odds = (1 - self.usual_share) / (1 - incident_share)
         needed = log(RECOVERY_ODDS * failing.failed)
         failing.recovery = min(needed, max(0.0, failing.recovery + log(odds)))
+
+        # One success is enough if the jobs run rarely, or if somebody has retried all of them.
         span = (self.last_failed or 0) - failing.since
         is_rare = not failing.completed_between and span >= RARE_SECONDS * (failing.failed - 1)
-        is_mended = not has_failed and (is_rare or failing.retried >= failing.failed)
-        failing.is_over = is_mended or failing.recovery >= needed
+        is_fixed = not has_failed and (is_rare or failing.retried >= failing.failed)
+        failing.is_over = is_fixed or failing.recovery >= needed
 
     def retry(self, failed_at: float) -> None:
         """Count the retry of a job that failed at `failed_at`."""
@@ -255,18 +295,22 @@ class Runs(Struct, omit_defaults=True):
 
     def excuse(self) -> None:
         """Forget the current failures, since they are over or something else accounts for them."""
-        self.failing, self.failed_in_a_row, self.is_suspect = None, 0, False
+        self.failing = None
+        self.failed_in_a_row = 0
+        self.is_suspect = False
         self.forget_pending()
 
     def forget_pending(self) -> None:
         """Close all windows, and keep their jobs out of the baseline."""
-        self.windows, self.pending = {}, None
+        self.windows = {}
+        self.pending = None
         self.errors = {error: True for error, is_usual in self.errors.items() if is_usual}
 
     def learn(self, window: Window) -> None:
         """Add the outcomes of a window to the baseline, with the errors that are pending."""
         self._add_to_baseline(window.failed + window.completed, window.failed)
-        self.pending, self.errors = None, dict.fromkeys(self.errors, True)
+        self.pending = None
+        self.errors = dict.fromkeys(self.errors, True)
 
     def _add_to_baseline(self, runs: int, failures: int) -> None:
         kept = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))

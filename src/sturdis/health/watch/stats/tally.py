@@ -151,7 +151,8 @@ class Tally:
     """
 
     def __init__(self, record: Record, every: float) -> None:
-        self.record, self.every = record, every
+        self.record = record
+        self.every = every
         self.kinds: Counter[str] = Counter()
         """The number of events of each kind since the last round."""
         self.was_idle = False
@@ -238,7 +239,8 @@ class Tally:
         return self._jobs[job_id]
 
     def _enqueue(self, event: Event, job_id: bytes, at: float) -> None:
-        failed, job = self._failed.get(job_id), self._job(job_id)
+        failed = self._failed.get(job_id)
+        job = self._job(job_id)
         # Some releases also write `prev` failed between two attempts of an active job.
         if job.started is not None:
             self._put_back(at)
@@ -252,7 +254,8 @@ class Tally:
             self._forgotten_failures = max(0, self._forgotten_failures - 1)
         elif not event.fields and job.ready is None:  # Bull has no `added` event
             self._arrive(job_id, at)
-        job.ready, job.started = at, None
+        job.ready = at
+        job.started = None
 
     def _arrive(self, job_id: bytes, at: float) -> None:
         if not job_id.startswith(layout.SCHEDULED):
@@ -278,14 +281,16 @@ class Tally:
             job.waited = wait
             for runs in self._runs_of(job_id, job):
                 runs.waited(wait)
-        job.ready, job.started = None, at
+        job.ready = None
+        job.started = at
         if schedule := self._schedule_of(job_id):
             schedule.last_run = at
 
     def _end(self, event: Event, job_id: bytes, at: float) -> None:
         if event.kind == "removed" and event.fields.get(b"prev") in (b"completed", b"failed"):
             return
-        job, record = self._job(job_id), self.record
+        job = self._job(job_id)
+        record = self.record
         del self._jobs[job_id]
         self.settled += job.round != self._round
         record.carried_ends += at >= self._round_began
@@ -309,7 +314,8 @@ class Tally:
 
     def _note_failure(self, job_id: bytes, job: _Job, at: float) -> None:
         self._failed_names[job.name if job.name in self.record.names else OTHER_NAMES] += 1
-        job.failed_at, self._failed[job_id] = at, job
+        job.failed_at = at
+        self._failed[job_id] = job
         if len(self._failed) > SPARE_JOBS:
             del self._failed[next(iter(self._failed))]
             self._forgotten_failures += 1
@@ -376,7 +382,8 @@ class Tally:
             due = due_ms.get(to_bytes(member))
             schedule.is_gone = due is None
             if due is not None:
-                schedule.last_seen, schedule.next_run = now, due / 1000
+                schedule.last_seen = now
+                schedule.next_run = due / 1000
             elif not is_all:
                 del schedules[member]
         if new:
@@ -384,10 +391,12 @@ class Tally:
 
     def miss_events(self, now: float) -> None:
         """Record that events were missed, so that no finding is based on their absence."""
-        self.is_complete, record = False, self.record
+        self.is_complete = False
+        record = self.record
         record.last_gap = now
         record.arrivals.last = max(record.arrivals.last, now)
-        record.waits.last_fetch, record.waits.usual_jobs = now, 0
+        record.waits.last_fetch = now
+        record.waits.usual_jobs = 0
         self._jobs.clear()  # their ids may be given out again
 
     def wait(self, snapshot: QueueSnapshot, now: float) -> float:
@@ -410,11 +419,13 @@ class Tally:
 
     def begin_round(self, began: float) -> None:
         """Record a round's start. Jobs that end from now on may be counted as unfinished by it."""
-        self._round_began, self.record.carried_ends = began, 0
+        self._round_began = began
+        self.record.carried_ends = 0
 
     def end_round(self, snapshot: QueueSnapshot, now: float) -> QueueActivity:
         """Return the figures of the round, and begin to count for the next."""
-        record, wait = self.record, self.wait(snapshot, now)
+        record = self.record
+        wait = self.wait(snapshot, now)
         record.waits.advance(now, wait, snapshot.waiting, self.every)
         if not (delayed := snapshot.counts.get("delayed", 0)):
             record.retrying.clear()  # a drain or a clean ends them without an event
@@ -422,7 +433,8 @@ class Tally:
             record.last_empty = now
         record.last_round = now
         names = sorted(record.names.items(), key=lambda item: -item[1].completed - item[1].failed)
-        completed, failed = self.kinds["completed"], self.kinds["failed"]
+        completed = self.kinds["completed"]
+        failed = self.kinds["failed"]
         activity = QueueActivity(
             record.since,
             record.total.figures(),
@@ -438,9 +450,14 @@ class Tally:
             retrying=None if snapshot.is_of_bull else min(delayed, len(record.retrying)),
         )
         self.was_idle = not self.kinds
-        self.kinds, self.is_complete, self.settled = Counter(), True, record.carried_ends
-        self._failed_names, self._removed, self._retried = Counter(), 0, 0
-        self._round, self._round_began = self._round + 1, float("inf")
+        self.kinds = Counter()
+        self.is_complete = True
+        self.settled = record.carried_ends
+        self._failed_names = Counter()
+        self._removed = 0
+        self._retried = 0
+        self._round += 1
+        self._round_began = float("inf")
         # Jobs that were drained or cleaned have no event that ends them.
         surplus = len(self._jobs) - unfinished(snapshot.counts) - SPARE_JOBS
         for job_id in [*islice(self._jobs, max(0, surplus))]:

@@ -45,7 +45,8 @@ class Arrivals(Struct, omit_defaults=True):
     def add(self, at: float) -> None:
         """Count a job."""
         _keep_longest(self.gaps, at, at - self.last)
-        self.last, self.jobs = max(self.last, at), self.jobs + 1
+        self.last = max(self.last, at)
+        self.jobs += 1
 
     def is_quiet(self, now: float, every: float) -> bool:
         """Return whether no job has come for twice as long as ever lately; for two days."""
@@ -74,7 +75,10 @@ class Backlog(Struct):
 
     def explain(self, now: float) -> None:
         """Note that the queue is stopped, so that only what follows is judged."""
-        self.is_explained, self.counted_since, self.fetched, self.growths = True, now, 0, 0
+        self.is_explained = True
+        self.counted_since = now
+        self.fetched = 0
+        self.growths = 0
         self.last_late = now
 
 
@@ -103,7 +107,9 @@ class Waits(Struct, omit_defaults=True):
         if self.backlog:
             self.backlog.fetched += 1
         elif seconds is not None:
-            number, jobs, total = int(at // every), 0, 0.0
+            number = int(at // every)
+            jobs = 0
+            total = 0.0
             if self.slots and self.slots[-1][0] == number:
                 _number, jobs, total = self.slots.pop()
             self.slots.append((number, jobs + 1, total + seconds))
@@ -113,10 +119,12 @@ class Waits(Struct, omit_defaults=True):
         """Update the backlog after a round in which the next of some jobs had waited so long."""
         if waiting and not wait:  # the next job has gone before its age could be read
             return
-        late, backlog = late_seconds(every), self.backlog
+        late = late_seconds(every)
+        backlog = self.backlog
         # Some queues are never empty, so a backlog also ends once no job was late for a while.
         has_settled = backlog and wait < late and now - backlog.last_late > FEW * late
         if wait <= late / 10 or has_settled:
+            # Only a harmless backlog may raise the usual peak.
             if backlog and not (backlog.is_late or backlog.is_explained):
                 _keep_longest(self.peaks, now, backlog.longest_wait)
             self.backlog = None
@@ -129,7 +137,10 @@ class Waits(Struct, omit_defaults=True):
                 self.usual_jobs = sum(jobs for _number, jobs, _total in self.slots) / max(1, rounds)
         backlog.counted_since = backlog.counted_since or now
         backlog.longest_wait = max(backlog.longest_wait, wait)
-        backlog.last_late = now if wait >= late else backlog.last_late
+        if wait >= late:
+            backlog.last_late = now
         if waiting > backlog.most_jobs:
-            backlog.most_jobs, backlog.last_growth = waiting, now
-            backlog.growths, backlog.last_late = backlog.growths + 1, now
+            backlog.most_jobs = waiting
+            backlog.last_growth = now
+            backlog.growths += 1
+            backlog.last_late = now
