@@ -17,7 +17,7 @@ import msgspec
 from sturdis import errors
 from sturdis.access.metrics import archive, samples, server
 from sturdis.cli import main
-from sturdis.cli.shared import targets
+from sturdis.cli.shared import debug, targets
 from sturdis.cli.shared.help import SharedOption, help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.usage import USAGE
@@ -58,6 +58,7 @@ def commands() -> Iterator[str]:
         for task, verbs in main.GROUPS.items()
     )
     common = click.command(dry_run_option(yes_option(json_option(lambda: None)))).params
+    common.append(debug.option())
     yield "## Shared options"
     yield "\n".join(map(_item, _rows(common, root)))
     yield from map(_wrap, targets.ABOUT_TARGETS.split("\n\n"))
@@ -109,7 +110,7 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
 
 def _synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     """Return the usage line, with those shared options that not every command takes."""
-    implied = {"--json", "--target", "--namespace", "--env"}
+    implied = {"--debug", "--json", "--target", "--namespace", "--env"}
     if any(isinstance(one, SharedOption) and "--tls-ca" in one.opts for one in ctx.command.params):
         implied |= {"--password-file", "--tls-ca", "--tls-cert", "--tls-key", "--master-name"}
         implied |= {"--tls-server-name", "--tls-insecure"}

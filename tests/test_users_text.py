@@ -12,6 +12,7 @@ import pytest
 from sturdis.text.pasteable import commands_last
 from tests import tiers
 from tests.support import SUPPORT
+from tests.support.debug import debug_log
 from tests.support.examining import SETTINGS
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -136,3 +137,22 @@ def test_watch_neither_sends_nor_stores_private_text(url, home):
     stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]
     assert not [text for text in (*printed, *receiver.bodies, *stored) if "PRIVATE" in text]
     assert [line for notice in notices for line in exposed(notice["do"])] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("verify",),
+        ("doctor",),
+        ("watch", "--once", "--state", "state"),
+        ("queues", "check"),
+        ("queues", "export", "-o", "jobs.jsonl"),
+        ("queues", "repair", "--dry-run"),
+        ("queues", "retry", f"failing{COMMAND}", "--reason", PRIVATE, "--dry-run"),
+    ],
+)
+def test_the_debug_log_has_no_private_text(url, words):
+    log = debug_log(sturdis(*words, "--target", url, "--debug").stderr)
+    assert "HMGET" in log
+    assert "PRIVATE" not in log

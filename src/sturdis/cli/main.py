@@ -11,16 +11,20 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from sturdis import errors
-from sturdis.access import installation, system
+from sturdis.access import debug_log, installation, system
+from sturdis.cli.shared import debug
 from sturdis.cli.shared.help import help_text, unknown_command
 from sturdis.cli.shared.output import Output, lost
 from sturdis.cli.shared.usage import ADDRESS
 from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
 from sturdis.text import invocation
+from sturdis.text.logs import Logger
 from sturdis.text.redaction import without_passwords
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
+
+logger = Logger(__name__)
 
 FIRST_STEPS = "Start here"
 
@@ -111,6 +115,9 @@ class LazyGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept `help [COMMAND]` and `version`."""
         ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
+        if args[:1] == [debug.OPTION] and not ctx.resilient_parsing:
+            debug.start()
+            args = args[1:]
         if args[:1] == ["help"] and not ctx.resilient_parsing:
             click.echo(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
             ctx.exit()
@@ -160,7 +167,9 @@ def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) 
         ctx.exit()
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=LazyGroup, params=[debug.option()], context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.option(
     "--version",
     is_flag=True,
@@ -175,11 +184,24 @@ def group() -> None:
 
 def run(arguments: list[str]) -> int:
     """Run one command line and give its exit status; every error is printed here."""
+    try:
+        status = _run(arguments)
+        logger.debug("exit code %d", status)
+        return status
+    finally:
+        debug_log.switch_off()
+
+
+def _run(arguments: list[str]) -> int:
     output = Output()
     try:
         system.hold_interrupts(held=False)  # see sturdis.__main__
+        # Tab completion runs the program too, and must stay silent.
+        if debug_log.is_requested() and "_STURDIS_COMPLETE" not in os.environ:
+            debug.start()
         status = group.main(arguments, prog_name="sturdis", standalone_mode=False, obj=output)
     except SturdisError as error:
+        debug.log_error(error)
         output.error(error)
         return error.exit_status
     except click.exceptions.NoArgsIsHelpError as error:

@@ -24,6 +24,9 @@ from sturdis.model.address import (
 from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 CHANGING = (
     "cli", "queues clean", "queues pause", "queues promote", "queues remove", "queues restore",
@@ -322,8 +325,12 @@ def _with_tls(address: Address, tls: Tls) -> Address:
 def _with_password(address: Address, request: TargetRequest, environ: Mapping[str, str]) -> Address:
     if request.password is None:
         default = environ.get(PASSWORD_VARIABLE)
-        if address.password is not None or not default:
+        if address.password is not None:
+            logger.debug("password: from the address")
             return address
+        if not default:
+            return address
+        logger.debug("password: from the environment")
         return replace(address, password=default, password_offered=True)
     if address.password is not None:
         raise UsageError(
@@ -332,6 +339,7 @@ def _with_password(address: Address, request: TargetRequest, environ: Mapping[st
             why="one in the address, one with --password-file",
             do="remove the password from the address",
         )
+    logger.debug("password: from a file or the caller")
     return replace(address, password=request.password)
 
 

@@ -8,8 +8,6 @@ import sys
 
 from sturdis.errors import SturdisError
 
-DEBUG_VARIABLE = "STURDIS_DEBUG"
-
 
 class Logger:
     """Wraps `logging.getLogger(name)`, without the time that importing `logging` takes."""

@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import select
 import socket
 import socketserver
@@ -20,6 +21,7 @@ from sturdis.access.kubernetes import kubeconfig, proxies, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import POD, Ref
+from tests.support.debug import captured_log
 from tests.support.http_servers import serving
 from tests.support.lax_certificates import LaxAuthority
 
@@ -334,3 +336,22 @@ def test_the_proxy_variables_are_read_as_by_kubectl(host, no_proxy, is_direct):
     environ = {"https_proxy": "proxy:3128", "ALL_PROXY": "other:1", "NO_PROXY": no_proxy}
     expected = "" if is_direct else "http://proxy:3128"
     assert proxies.from_environment(f"https://{host}", environ) == expected
+
+
+def test_the_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path):
+    script = """[ -e used ] && answer '{"token":"SECRET"}' || answer '{"token":"stale"}'; >used"""
+    configure(plugin(tmp_path, script, interactiveMode="Never"))
+    with (
+        captured_log() as lines,
+        Cluster() as cluster,
+    ):
+        cluster.get(A_POD)
+        with streams.open_stream(cluster, A_POD, "exec", [("command", "SECRET")]):
+            pass
+    log = "\n".join(lines)
+    request = r"GET /api/v1/namespaces/default/pods/redis-0"
+    assert f"kubeconfig: {tmp_path / 'config'}, context x" in log
+    assert re.search(rf"{request}: 401 \([\d.]+ ms\)\nretrying .*\n{request}: 404 ", log)
+    assert f"{request}/exec: 101" in log
+    assert "SECRET" not in log
+    assert "stale" not in log

@@ -20,6 +20,9 @@ from sturdis.model.bullmq.layout import RedisType
 from sturdis.model.bullmq.queues import FINISHED, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, Reply, count, strings
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 BATCH = 250
 """Jobs that are read together: other clients wait about 1 ms."""
@@ -187,6 +190,7 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
         for _attempt in range(ATTEMPTS):
             if not unsettled:
                 break
+            logger.debug("%s: retrying %d jobs that changed while read", queue, len(unsettled))
             moved = {job for job in unsettled if jobs[job].has_moved}
             reread, still_unsettled = _read(
                 link, queue, unsettled, measure=True

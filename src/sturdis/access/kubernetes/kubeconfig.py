@@ -22,9 +22,12 @@ from sturdis.access.kubernetes.kubeconfig_entries import (
 )
 from sturdis.errors import ClusterError
 from sturdis.model.commands import shell_command
+from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from lightkube.config.kubeconfig import SingleConfig
+
+logger = Logger(__name__)
 
 VARIABLE = "KUBECONFIG"
 USUAL = "~/.kube/config"
@@ -51,6 +54,7 @@ def load(context: str | None) -> Selection:
     files = _files()
     if not files:
         if context is None and (account := _service_account()):
+            logger.debug("kubeconfig: none, using the service account of the pod")
             return account
         raise _no_cluster(f"{_configured_path()}: no such file")
     merged = _merged(files)
@@ -66,6 +70,7 @@ def load(context: str | None) -> Selection:
     user = _entry(merged, "user", chosen.user, UserEntry) if chosen.user else UserEntry()
     if user.token and (user.username or user.password):
         raise unusable(f"user {chosen.user} has both a token and a username; only one is allowed")
+    logger.debug("kubeconfig: %s, context %s, server %s", _configured_path(), name, cluster.server)
     return Selection(name, cluster, user, chosen.namespace)
 
 

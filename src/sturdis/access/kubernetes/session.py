@@ -16,6 +16,9 @@ from sturdis.access.kubernetes.transport import Transport
 from sturdis.errors import ClusterError
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Kind, Manifest, Ref
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 CONNECT_SECONDS = 5.0
 """Longest wait for a connection, for instance to a cluster behind a VPN that is off."""
@@ -203,6 +206,7 @@ class Session:
                 raise errors.unreachable(self.server, error, self.commands) from error
             if (seconds := errors.retry_after(response, until)) is None:
                 break
+            logger.debug("retrying in %ds, as the API server asks", seconds)
             self._closed.wait(seconds)
         self.warnings += map(_warning, response.headers.get_list("Warning"))
         if response.is_error:
@@ -225,6 +229,7 @@ class Session:
                     if (pause := errors.retry_after(response, until)) is None:
                         yield from self._lines(response, verb, ref)
                         return
+                logger.debug("retrying in %ds, as the API server asks", pause)
                 self._closed.wait(pause)
         except httpx2.HTTPError as error:
             raise self._broken(error) from error

@@ -19,7 +19,11 @@ from sturdis.access.kubernetes import errors, proxies
 from sturdis.access.kubernetes.credentials import CredentialCache, Credentials, authorities
 from sturdis.access.kubernetes.kubeconfig import unusable
 from sturdis.access.kubernetes.kubeconfig_entries import ClusterEntry, Selection, UserEntry
+from sturdis.access.timing import TimedRequest
 from sturdis.model.commands import Commands
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 PROXY_SCHEMES = ("http", "https", "socks5", "socks5h")
 
@@ -53,7 +57,10 @@ class Transport(httpx2.BaseTransport):
             return response
         response.read()  # frees the connection: a plugin may prompt for long, or fail
         fresh = self._credentials.get(refused=used)
-        return response if fresh == used else self._send(request, fresh)
+        if fresh == used:
+            return response
+        logger.debug("retrying with fresh credentials")
+        return self._send(request, fresh)
 
     def close(self) -> None:
         """Close all connections."""
@@ -76,7 +83,11 @@ class Transport(httpx2.BaseTransport):
             extensions=extensions,
         )
         try:
-            return self._pool(credentials.certificate).handle_request(signed)
+            # The query is not logged, because that of `exec` has the command line.
+            with TimedRequest(logger, request.method, request.url.path) as timed:
+                response = self._pool(credentials.certificate).handle_request(signed)
+                timed.result = response.status_code
+                return response
         except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError) as error:
             if self._proxy is None:
                 raise

@@ -12,6 +12,15 @@ from sturdis.model.address import Address
 from sturdis.model.facts import Unseen
 from sturdis.model.replies import ErrorReply
 from sturdis.model.target import EvictionRisk
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+LOGGED_INFO = (
+    "redis_version", "valkey_version", "dragonfly_version", "version", "role", "uptime_in_seconds",
+    "used_memory", "maxmemory", "maxmemory_policy", "evicted_keys", "aof_enabled",
+    "connected_clients", "connected_slaves",
+)  # fmt: skip
 
 
 class Identity(NamedTuple):
@@ -68,6 +77,7 @@ def _ask(address: Address) -> Identity:
         info = client.info(link)
         if isinstance(info, Unseen):  # no ACL denies HELLO
             info = sentinels.fields(link.call("HELLO", 2))
+        logger.debug("server: %s", {name: info[name] for name in LOGGED_INFO if name in info})
         modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
         if "sentinel" in modes:
             return Identity(address, "sentinel")

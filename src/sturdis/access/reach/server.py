@@ -26,6 +26,9 @@ from sturdis.model.target import (
     TargetRequest,
     choose,
 )
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 __all__ = ["Reached", "at_address", "enter", "locate", "reach"]
 
@@ -55,6 +58,7 @@ def locate(
             raise
         resolved = _from_dotenv(request, Path(request.dotenv))
         request.on_dotenv(f"note: the target is {resolved.address}, from {resolved.origin}")
+    logger.debug("address: %s, from %s", resolved.address.without_login(), resolved.origin)
     if resolved.running and resolved.running.at.password_file and resolved.address.password is None:
         with suppress(AccessError):  # the login then asks for the password
             password = passwords.read_password(resolved.running.at.password_file).password
@@ -110,6 +114,9 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
         address, str(address), commands, kind, found.origin, (address,),
         replica_of=identity.master, sentinels=group, running=running,
     )  # fmt: skip
+    logger.debug(
+        "using %s (%s, %s), database %d", address.without_login(), identity.mode, kind, address.db
+    )
     if identity.mode != "cluster":
         return reached
     from sturdis.access.redis import topology

@@ -14,11 +14,9 @@ from typing import Any, TypeVar, cast
 
 import hiredis
 
-from sturdis.access import system
-from sturdis.access.redis import budget, eviction, tls
+from sturdis.access.redis import budget, eviction, sockets, tls
 from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
 from sturdis.access.redis.link_errors import (
-    CONNECT_SECONDS,
     PROTECTED,
     TOO_MANY,
     connection_closed,
@@ -27,8 +25,8 @@ from sturdis.access.redis.link_errors import (
     login_refused,
     not_heard,
     quota_used_up,
-    unreachable,
 )
+from sturdis.access.redis.requests import request_log
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.model import providers
 from sturdis.model import replies as infos
@@ -124,6 +122,7 @@ class Link(AbstractContextManager["Link"]):
         self._session: dict[str, Command] = {}
         """The last commands that changed the state of the connection, by name."""
         self._is_db_known = True
+        self._log = request_log(address)
         self._open()
 
     def _open(self) -> None:
@@ -138,7 +137,7 @@ class Link(AbstractContextManager["Link"]):
             self._end.daemon = True
             self._end.start()
         try:
-            opened = self._socket = BoundedSocket(_connected(self._address))
+            opened = self._socket = BoundedSocket(sockets.connect(self._address))
             if self._overdue:
                 self._cut()
             opened.settimeout(self._reply_seconds or REPLY_SECONDS)
@@ -253,6 +252,8 @@ class Link(AbstractContextManager["Link"]):
         """
         self.call_all(())
         replies: list[Any] = []
+        if self._log:
+            self._log.sent(commands)
         with self._translated():
             self._unread = len(commands)
             self._opened.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
@@ -265,6 +266,8 @@ class Link(AbstractContextManager["Link"]):
                 if self._unread != len(commands) - len(replies):
                     self._unread = len(commands) - len(replies)
                     self._opened.begin_reply()
+        if self._log:
+            self._log.received(*replies)
         return replies
 
     def send(self, *commands: Command) -> None:
@@ -274,6 +277,8 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
         """
         sent = b"".join(map(packed, commands))
+        if self._log:
+            self._log.sent(commands)
         with self._translated():
             self._unread += len(commands)
             self.sent += len(commands)
@@ -322,6 +327,8 @@ class Link(AbstractContextManager["Link"]):
             self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # takes any buffer
         self._answered = True
         self._unread -= 1
+        if self._log:
+            self._log.received(reply)
         if isinstance(reply, ErrorReply):
             if reply.text.startswith(LOGIN_REFUSED):
                 raise login_refused(self._address, reply)
@@ -350,6 +357,8 @@ class Link(AbstractContextManager["Link"]):
         try:
             yield
         except (OSError, MemoryError, UnboundedReplyError, hiredis.ProtocolError) as error:
+            if self._log:
+                self._log.abandon(type(error).__name__)
             broken = self._broken(error)
             self.close()
             raise broken from error
@@ -377,6 +386,8 @@ class Link(AbstractContextManager["Link"]):
     def close(self) -> None:
         """Close the connection."""
         self._cancel_timer()
+        if self._log:
+            self._log.abandon("not awaited")
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -388,24 +399,6 @@ class Link(AbstractContextManager["Link"]):
 
     def __exit__(self, *_error: object) -> None:
         self.close()
-
-
-def _connected(address: Address) -> socket.socket:
-    """Return a socket that is connected to the address, with TLS where that is asked for."""
-    context = None if address.tls is None else tls.context(address.tls)
-    try:
-        path = address.path
-        opened = system.connect_to(path, CONNECT_SECONDS) if path else _connected_port(address)
-    except OSError as error:
-        raise unreachable(address, error) from error
-    return opened if context is None else tls.wrap(opened, context, address)
-
-
-def _connected_port(address: Address) -> socket.socket:
-    opened = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
-    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    return opened
 
 
 def admitted(address: Address) -> Address:

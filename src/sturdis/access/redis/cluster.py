@@ -7,6 +7,9 @@ from typing import NamedTuple
 from sturdis.access.redis.client import REPLY_SECONDS, Link
 from sturdis.model.address import Address
 from sturdis.model.replies import Command, ErrorReply, Reply
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 MOST_REDIRECTS = 5
 """After this many redirects, the redirect itself is returned as the reply."""
@@ -105,6 +108,7 @@ class ClusterLink(Link):
         replies: list[Reply],
     ) -> None:
         """Resend commands to another node, and put its replies in place of the redirects."""
+        logger.debug("retrying %d commands on another node: %s", len(spans), redirect)
         asking = [None] if redirect.is_ask else []
         positions = [position for unit in spans for position in (*asking, *unit)]
         sent = [("ASKING",) if position is None else commands[position] for position in positions]

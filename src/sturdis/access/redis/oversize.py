@@ -11,6 +11,9 @@ from typing import Protocol, runtime_checkable
 from sturdis.errors import SturdisError, TargetError
 from sturdis.model import replies as infos
 from sturdis.model.replies import Command, ErrorReply, Reply, number, text
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 NO_ROOM = ErrorReply("the server has too little free memory to send it, or limits reply sizes")
 """Stands for a reply that is too large: the command was not sent, or the server rejected it."""
@@ -100,10 +103,12 @@ class Sender:
 
         # Without confirmation, the network may be to blame. A second failure rules that out.
         if not (is_confirmed or is_last_try):
+            logger.debug("retrying %d commands after %s", len(commands), error)
             return self.send(commands, is_last_try=True)
         self.was_too_large = True
         if len(commands) == 1:
             return [NO_ROOM]
+        logger.debug("retrying %d commands in two parts: replies too large", len(commands))
         half = len(commands) // 2
         return [*self.send(commands[:half]), *self.send(commands[half:])]
 

@@ -8,9 +8,12 @@ from sturdis.access.redis import budget
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 from sturdis.model.replies import Command, Reply
+from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.access.redis.client import Link
+
+logger = Logger(__name__)
 
 
 KEPT_REPLY_SECONDS = 1.0
@@ -60,6 +63,7 @@ class ReconnectingLink:
         except SturdisError as error:
             self._drop()
             if was_kept and error.code == "target.lost":
+                logger.debug("retrying on a new connection after %s", error)
                 return self._send(commands)
             raise
 

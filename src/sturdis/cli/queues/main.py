@@ -24,6 +24,7 @@ from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
 from sturdis.cli.queues.coverage import reading_status, search_progress
 from sturdis.cli.queues.options import Place, place_options, queue_argument
+from sturdis.cli.shared import debug
 from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output, columns, is_terminal, paint
@@ -51,7 +52,8 @@ class TaskGroup(FoldingGroup):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Insert `list` unless the first argument is a subcommand or `--help`."""
-        if not args or args[0] not in {*self.commands, *ctx.help_option_names}:
+        first = next((word for word in args if word != debug.OPTION), None)
+        if first not in {*self.commands, *ctx.help_option_names}:
             args = ["list", *args]
         return super().parse_args(ctx, args)
 

@@ -4,9 +4,11 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 import click
 
+from sturdis.cli.shared import debug
 from sturdis.cli.shared.usage import USAGE, Usage
 from sturdis.errors import UsageError, closest
 from sturdis.text.invocation import sturdis
@@ -70,6 +72,16 @@ class SharedOption(click.Option):
 
 class FoldingCommand(click.Command):
     """A command whose help begins with an example, and only names the shared options."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.params.append(debug.option())
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Log the command, and run it."""
+        if not isinstance(self, click.Group):
+            debug.log_command(ctx)
+        return super().invoke(ctx)
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the summary, the example and the usual options, and then the details."""

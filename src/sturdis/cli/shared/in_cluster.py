@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis import errors
+from sturdis.access import debug_log
 from sturdis.cli.shared import options
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output, columns, is_terminal
@@ -87,6 +88,9 @@ def _run(
     environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
     environ |= {} if sturdis() == PLAIN_NAME else {COMMAND: sturdis()}
     environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
+    # An older image would reject the option, but ignores the variable.
+    if debug_log.is_on():
+        environ[debug_log.VARIABLE] = "1"
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
         with shown_meanwhile("starting a pod for the command"):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from sturdis.access import debug_log
 from sturdis.cli.shared.output import Output, is_terminal, labelled
 from sturdis.text.pasteable import commands_last
 from sturdis.text.units import parse_duration, shortened, visible
@@ -57,6 +58,9 @@ class LiveLine:
 
     def show(self, text: str) -> None:
         """Replace the line by `text`."""
+        # Lines of the debug log would be appended to it.
+        if debug_log.is_on():
+            return
         width = shutil.get_terminal_size().columns - 1  # a longer line could not be overwritten
         click.echo(f"\r{shortened(visible(text), width)}\x1b[K", nl=False, err=True)
         self.is_shown = True

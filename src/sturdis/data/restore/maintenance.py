@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from sturdis.access import debug_log
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import schedule, segments
@@ -124,6 +125,8 @@ def main() -> None:
     # A parent that was started before an upgrade names its classes by their former paths.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    if debug_log.is_requested():
+        debug_log.switch_on()
     invocation.started_as(request.command)
     os.nice(10)
     with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server

@@ -15,7 +15,7 @@ from sturdis.access.kubernetes.troubles import DeploymentState, troubles
 from sturdis.access.local import data_folder
 from sturdis.access.reach.server import Reached, enter, locate, reach
 from sturdis.errors import TargetError, UsageError
-from sturdis.health.doctor import masters, members
+from sturdis.health.doctor import explain, masters, members
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
 from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
 from sturdis.health.doctor.judge import expected, jobs, nodes, refusals, vitals
@@ -41,6 +41,7 @@ from sturdis.model.spec import Spec, only_ignores
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     from sturdis.health.doctor.mend.cleanup import CleanupPlan, Freed
     from sturdis.health.doctor.mend.switch_on import SwitchedOn
     from sturdis.model.bullmq.coverage import Coverage
+
+logger = Logger(__name__)
 
 EXPLAINS = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
 """Maps the id of a cause to the id of its symptom, which is dropped if both are found."""
@@ -102,6 +105,7 @@ def _with_activity(
     commands: Commands,
 ) -> Diagnoses:
     """Add what was seen of the queues, apart from their problems."""
+    explain.log_queues(activity)
     queues = () if isinstance(activity, Unseen) else activity.seen_queues
     troubled = {diagnosis.place for diagnosis in result.found if diagnosis.is_wrong_now}
     return replace(
@@ -127,6 +131,8 @@ def judge_files(target: str, files: DataFiles | NotVisible | Unseen) -> Diagnose
 def _ranked(diagnoses: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     ids = {diagnosis.id for diagnosis in diagnoses}
     redundant = {effect for cause, effect in EXPLAINS.items() if cause in ids}
+    for name in redundant & ids:
+        logger.debug("%s: not reported, because another finding has its cause", name)
     return ranked([diagnosis for diagnosis in diagnoses if diagnosis.id not in redundant])
 
 
@@ -210,7 +216,9 @@ def doctor(
     stated = (expect,) if isinstance(expect, str) else tuple(expect)
     expectations.parse(stated)
     routine = routine or Routine(repeats=False)
-    return accept(_diagnose(target, spec, data, store, stated, routine=routine), rules)
+    result = accept(_diagnose(target, spec, data, store, stated, routine=routine), rules)
+    explain.log_result(result)
+    return result
 
 
 def _diagnose(
@@ -315,7 +323,7 @@ def _examine_masters(
     nodes, unreached = masters.observe(cluster, has_spec=spec is not None, routine=routine)
     promised = _expecting(spec or Spec(), expect)
     diagnoses = [_judge_with_files(promised, node) for node in nodes]
-    reports = [checks.check(promised, node.server) for node in nodes]
+    reports = [checks.check_and_log(promised, node.server) for node in nodes]
     findings = merge_reports(cluster.name, reports, unreached).findings
     passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
     steps = jobs.next_steps(NOT_SAMPLED, cluster.commands)
@@ -326,7 +334,7 @@ def _examine_masters(
 def _with_passed(diagnoses: Diagnoses, spec: Spec, server: ServerFacts | Unseen) -> Diagnoses:
     if isinstance(server, Unseen):
         return diagnoses
-    findings = checks.check(spec, server).findings
+    findings = checks.check_and_log(spec, server).findings
     passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
     return replace(diagnoses, passed=passed)
 

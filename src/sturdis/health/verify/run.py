@@ -162,7 +162,7 @@ def _check(
     spec: Spec, server: Target, agree: Callable[[RestartPlan], None] | None, *, read_only: bool
 ) -> ServerReport:
     if agree is None:
-        return checks.check(spec, server.observe())
+        return checks.check_and_log(spec, server.observe())
     plan = NOT_TRIED if read_only else server.plan_restart()
     if isinstance(plan, RestartPlan):
         agree(plan)
@@ -196,7 +196,7 @@ def _check_masters(
     unreached = {**cluster.unreached, **{address: error.why for address, error in failed.items()}}
     restarted = NotVisible("the nodes of a Redis Cluster are not restarted") if restarts else None
     reports = [
-        checks.check(spec, replace(facts, restarted=restarted))
+        checks.check_and_log(spec, replace(facts, restarted=restarted))
         for facts in masters.share_facts(nodes, unreached)
     ]
     return masters.merge_reports(cluster.name, reports, unreached)
@@ -214,4 +214,4 @@ def _check_restarted(
         restarted = Unseen(reason)
     else:
         restarted = server.restart()
-    return checks.check(spec, replace(facts, restarted=restarted))
+    return checks.check_and_log(spec, replace(facts, restarted=restarted))

@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING
 
 from sturdis.errors import FormatError, SpecError
 from sturdis.model.spec import Spec
+from sturdis.text.logs import Logger
 from sturdis.text.units import parse_duration
 
 if TYPE_CHECKING:
     from sturdis.model.spec.file import SpecFile
+
+logger = Logger(__name__)
 
 
 SPEC_FILE = "sturdis.yaml"
@@ -49,6 +52,7 @@ def load_with_retention(
     """
     path = path or _from_environment() or _in_this_folder()
     if path is None and environment is None:
+        logger.debug("config: no file found, using the defaults")
         return Spec(), None  # the usual case, without importing YAML
     deployment = load_spec_file(path).deployment(environment)
     keep = deployment.spec.archive.keep if deployment.written(("archive", "keep")) else None
@@ -70,7 +74,9 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
 
     path = path or _from_environment() or _in_this_folder()
     if path is None:
+        logger.debug("config: no file found, using the defaults")
         return specfile.read("", source="the default spec")
+    logger.debug("config: %s, from %s", path, _origin(path))
     return specfile.read(_read_text(path), source=str(path))
 
 
@@ -142,6 +148,14 @@ def _read_text(path: Path) -> str:
         return document.decode(content)
     except ValueError as error:
         raise _unreadable(path, str(error)) from error
+
+
+def _origin(path: Path) -> str:
+    if path == _from_environment():
+        return SPEC_VARIABLE
+    if str(path) in (SPEC_FILE, SHORT_SPEC_FILE):
+        return "the current directory"
+    return "--spec, the rendered manifests or the caller"
 
 
 def _from_environment() -> Path | None:

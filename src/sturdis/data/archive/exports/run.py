@@ -31,6 +31,9 @@ from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS, RETRY_SE
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import providers
 from sturdis.text import units
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 EVERY = 60.0
 """Default seconds between two exports where the events cannot be followed."""
@@ -175,6 +178,7 @@ class Exporter:
                     raise
                 elif error.code not in schedule.TRANSIENT:
                     self._lease.record_failure(f"{error.what}: {error.why}")
+                logger.debug("retrying the export after %s", error)
                 self._failing_since = self._failing_since or began
                 self._notify(notices.Interrupted(error.what, error.why))
                 stop.wait(max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began))

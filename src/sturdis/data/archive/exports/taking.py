@@ -36,6 +36,9 @@ from sturdis.model.facts import Unseen
 from sturdis.queues import export_run
 from sturdis.queues.export_jobs import Tally
 from sturdis.text import units
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 ATTEMPTS = 3
 """An export starts again if a queue is deleted while it is read."""
@@ -219,6 +222,7 @@ def _export(
     """Write the file; return its queues, and the commands that went to other masters."""
     commands = 0
     for attempts_left in reversed(range(ATTEMPTS)):
+        logger.debug("export, attempt %d of %d", ATTEMPTS - attempts_left, ATTEMPTS)
         path.unlink(missing_ok=True)
         with Masters(link) as masters:
             _require_current(link)

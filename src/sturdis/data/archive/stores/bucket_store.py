@@ -16,14 +16,18 @@ from obstore import exceptions
 from obstore.store import ObjectStore as Bucket
 
 from sturdis.access.local import clock
+from sturdis.access.timing import TimedRequest
 from sturdis.data.archive.stores import store
 from sturdis.data.archive.stores.bucket_settings import SettingsError
 from sturdis.data.archive.stores.store import ExistsError
 from sturdis.errors import ArchiveError
+from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from obstore import GetOptions, PutMode
     from obstore.store import ClientConfig, RetryConfig
+
+logger = Logger(__name__)
 
 REQUEST_SECONDS = 15
 """Longest silence of the store in a request. A download may take any time."""
@@ -92,7 +96,7 @@ class BucketStore(ABC):
 
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`."""
-        with self._translated(name):
+        with self._request("create", name):
             if self._create(name, content):
                 return
         # The object is our own if a reply was lost and the request repeated.
@@ -137,7 +141,7 @@ class BucketStore(ABC):
         source, first = iter(chunks), bytearray()
         while len(first) < PART and (chunk := next(source, None)) is not None:
             first += chunk
-        with self._translated(name):
+        with self._request("upload", name):
             if len(first) < PART:
                 self._put(name, bytes(first), only_new=False)
                 return
@@ -147,7 +151,7 @@ class BucketStore(ABC):
 
     def read(self, name: str) -> Iterator[bytes]:
         """See `Store.read`. A download that breaks or goes silent is resumed where it stopped."""
-        with self._translated(name):
+        with self._request("read", name):
             result = self._retry(lambda: obstore.get(self._bucket, name))
             size, version = result.meta["size"], result.meta["e_tag"]
             done, waiting_since, failures = 0, time.monotonic(), 0
@@ -166,12 +170,13 @@ class BucketStore(ABC):
                     waited = time.monotonic() - waiting_since
                     if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
                         raise
+                    logger.debug("retrying the download of %s from byte %d", name, done)
                     clock.sleep(min(failures / 2, RETRY_SECONDS))
                 failures += 1
 
     def exists(self, name: str) -> bool:
         """Return whether there is an object, in one request."""
-        with self._translated(name):
+        with self._request("look up", name):
             try:
                 obstore.head(self._bucket, name)
             except (exceptions.NotFoundError, FileNotFoundError):
@@ -187,12 +192,12 @@ class BucketStore(ABC):
             listed = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
             return [(item["path"], item["size"]) for page in listed for item in page]
 
-        with self._translated(below):
+        with self._request("list", below):
             return sorted(entry for entry in self._retry(attempt) if entry[0].startswith(below))
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
-        with self._translated(name), contextlib.suppress(FileNotFoundError):
+        with self._request("remove", name), contextlib.suppress(FileNotFoundError):
             try:
                 self._retry(lambda: obstore.delete(self._bucket, name))
             except exceptions.PermissionDeniedError as error:
@@ -247,7 +252,13 @@ class BucketStore(ABC):
             except exceptions.GenericError as error:
                 if not _is_transient(error):
                     raise
+                logger.debug("retrying after HTTP status %s", _status(error) or "none")
         return request()
+
+    @contextlib.contextmanager
+    def _request(self, action: str, name: str) -> Iterator[None]:
+        with TimedRequest(logger, action, name or self), self._translated(name):
+            yield
 
     @contextlib.contextmanager
     def _translated(self, name: str) -> Iterator[None]:

@@ -7,8 +7,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from sturdis.access.local.files import sync_folder
+from sturdis.access.timing import TimedRequest
 from sturdis.data.archive.stores import store
 from sturdis.data.archive.stores.store import ExistsError
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 CHUNK = 1 << 20
 UNFINISHED = ".part-"
@@ -28,7 +32,7 @@ class FolderStore:
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`."""
         path = self._root / name
-        with self._translated(name), self._temporary_file(path, (content,)) as unfinished:
+        with self._request("create", name), self._temporary_file(path, (content,)) as unfinished:
             try:
                 os.link(unfinished, path)
             except FileExistsError:
@@ -39,26 +43,26 @@ class FolderStore:
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
         path = self._root / name
-        with self._translated(name), self._temporary_file(path, chunks) as unfinished:
+        with self._request("upload", name), self._temporary_file(path, chunks) as unfinished:
             unfinished.replace(path)
             sync_folder(path.parent)
 
     def read(self, name: str) -> Iterator[bytes]:
         """See `Store.read`."""
-        with self._translated(name), (self._root / name).open("rb") as file:
+        with self._request("read", name), (self._root / name).open("rb") as file:
             while chunk := file.read(CHUNK):
                 yield chunk
 
     def exists(self, name: str) -> bool:
         """Return whether there is an object."""
-        with self._translated(name):
+        with self._request("look up", name):
             self._require_root()
             return (self._root / name).exists()
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
         listing: list[tuple[str, int]] = []
-        with self._translated(below):
+        with self._request("list", below):
             if self._root.exists():
                 next(self._root.iterdir(), None)  # walk() hides an unreadable folder
             for folder, _folders, files in os.walk(self._root):
@@ -73,7 +77,7 @@ class FolderStore:
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
         path = self._root / name
-        with self._translated(name):
+        with self._request("remove", name):
             path.unlink(missing_ok=True)
             if path.parent != self._root:
                 with contextlib.suppress(OSError):  # not empty
@@ -101,6 +105,11 @@ class FolderStore:
         # Never recreate a root that has vanished: its disk may have been unmounted.
         if self._has_existed and not self._root.is_dir():
             raise store.unavailable(str(self), f"{self._root} is gone")
+
+    @contextlib.contextmanager
+    def _request(self, action: str, name: str) -> Iterator[None]:
+        with TimedRequest(logger, action, name or self), self._translated(name):
+            yield
 
     @contextlib.contextmanager
     def _translated(self, name: str) -> Iterator[None]:

@@ -8,6 +8,9 @@ from urllib.parse import unquote, urlsplit
 from sturdis.data.archive import keys
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import UsageError
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 FORMS = "a folder (./PATH or file:///PATH), or BUCKET/PREFIX after s3://, az:// or gs://"
 """The forms of a store's address, for help."""
@@ -28,6 +31,7 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     store, given = _open_plain(address), keys.load(os.environ)
     if given is None and key_files:
         given = keys.load({keys.KEY_FILE_VARIABLE: os.pathsep.join(key_files)})
+    logger.debug("backup location: %s, encryption key: %s", store, given is not None)
     if given is None:
         return store
     from sturdis.data.archive.stores.encrypted_store import EncryptedStore

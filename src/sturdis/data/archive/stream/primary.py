@@ -10,10 +10,14 @@ from msgspec import Struct
 
 from sturdis.access.redis import backlog, client, link_errors
 from sturdis.access.redis.client import Link
+from sturdis.access.timing import TimedRequest
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 CHUNK = 1 << 18
 MARK = 40
@@ -288,8 +292,11 @@ class Primary(AbstractContextManager["Primary"]):
         self._send(b"REPLCONF", b"ACK", b"%d" % offset)
 
     def _ask(self, *words: bytes) -> bytes:
-        self._send(*words)
-        return self._read_line()
+        with TimedRequest(logger, words[0].decode(), self._address.without_login()) as timed:
+            self._send(*words)
+            reply = self._read_line()
+            timed.result = reply.partition(b" ")[0].decode("latin-1")
+            return reply
 
     def _send(self, *words: bytes) -> None:
         try:

@@ -16,7 +16,10 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands, shell_command
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import counted, lasting, printable
+
+logger = Logger(__name__)
 
 ONLY_DELAYS = ids_with(Trait.ONLY_DELAYS)
 
@@ -62,6 +65,9 @@ def obey(
         if isinstance(finding, str):
             yield finding
         elif _is_expected(finding, queue, wait, activity):
+            logger.debug(
+                "%s on %s: not reported, because a per-queue rule allows it", finding.id, queue.name
+            )
             yield f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, which is expected"
         else:
             ids.add(finding.id)

@@ -33,7 +33,10 @@ from sturdis.model.facts import Unseen
 from sturdis.model.precautions import RESTORE_FIRST
 from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
 from sturdis.text.units import human_bytes, printable
+
+logger = Logger(__name__)
 
 __all__ = [
     "FAILED_SECONDS", "FAILING_PERCENT", "SHOWN", "diagnose_clients", "diagnose_queues",
@@ -154,6 +157,8 @@ def _of_queue(
     is_displaced = not kinds.isdisjoint((Kind.JOB_DISPLACED, Kind.JOB_CONFLICT))
     # Workers connect to the master; with keyPrefix they have another name, and other locks.
     sees_workers = activity.after.get("role") != "slave" and not is_displaced
+    if not sees_workers:
+        logger.debug("%s: workers are not checked on a replica, or with keyPrefix", queue.name)
     flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
     ended = list(outcomes.diagnose(queue, activity, commands))
     flow = _one_stall(flow, ended)
@@ -207,6 +212,7 @@ def _of_flow(
         isinstance(finding, Diagnosis) and finding.id == "jobs.locked" for finding in holding
     )
     if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
+        logger.debug("%s on %s: not reported, because jobs.locked explains it", why.id, queue.name)
         why = None
     overlong = [] if is_locked else list(trends.overlong(queue, commands, activity))
     if isinstance(why, Diagnosis):

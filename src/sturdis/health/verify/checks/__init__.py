@@ -1,6 +1,6 @@
 """The registry of checks, one module per topic. A test compares docs/checks.md with it."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -25,6 +25,15 @@ from sturdis.model.facts import Features, ServerFacts, Unseen
 from sturdis.model.precautions import saving_first
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+LOGGED_SETTINGS = (
+    "appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy", "min-replicas-to-write",
+    "no-appendfsync-on-rewrite", "tcp-keepalive", "timeout",
+)  # fmt: skip
+"""Only these are logged, because other settings can hold passwords."""
 
 CHECKS: Sequence[Check] = (
     *access.ANSWERING,
@@ -73,6 +82,17 @@ def check(spec: Spec, facts: ServerFacts) -> ServerReport:
     applicable = [row for row in CHECKS if _applies(row, spec, facts)]
     findings = link_to_causes([_with_parts(row, spec, facts) for row in applicable])
     return ServerReport(facts.address, findings, facts.coverage)
+
+
+def check_and_log(spec: Spec, facts: ServerFacts) -> ServerReport:
+    """Do as `check`, and write the verdicts to the debug log. Call it once for each server."""
+    report = check(spec, facts)
+    if isinstance(facts.config, Mapping):
+        logger.debug("settings: %s", {name: facts.config.get(name) for name in LOGGED_SETTINGS})
+    for verdict in Verdict:
+        if ids := [finding.check for finding in report.findings if finding.verdict is verdict]:
+            logger.debug("%s: %s", verdict.value, " ".join(ids))
+    return report
 
 
 def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:

@@ -20,6 +20,9 @@ from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State, StateFolder
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 MAX_UNDELIVERED = 5_000
 """Maximum notices queued for one destination, or during a silence. The oldest are dropped."""
@@ -95,6 +98,7 @@ class Dispatcher:
         state = self._state
         self.silenced_until = silence.requested(self._folder.path, round_.at)
         if self.silenced_until:
+            logger.debug("notifications held back by a silence: %d", len(notices))
             state.withheld = [*(state.withheld or ()), *notices][-MAX_UNDELIVERED:]
             notices = ()
         elif state.withheld is not None:
@@ -146,6 +150,7 @@ class Dispatcher:
     def _deliver_to(self, destination: Destination) -> bool:
         failure = self._page(destination) if destination.is_pager else self._send(destination)
         if failure:
+            logger.debug("retrying a notification at the next check")
             with self._saving:
                 self._warn(f"{destination.name} failed, and is tried again next round: {failure}")
         return not failure

@@ -15,6 +15,9 @@ from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.journal.segments import Block, Header
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 SEGMENT_SECONDS = 0.7
 """Minimum interval between segments. With the read pause, the delay stays below a second."""
@@ -118,6 +121,7 @@ class Uploader:
                 segments.write(self._store, name, header, lines)
                 break
             except SturdisError as error:
+                logger.debug("retrying %s in %.0fs after %s", name, RETRY_SECONDS, error)
                 if not self.is_failing:
                     self.is_failing = True  # first, so that the metrics agree with the notice
                     self._notify(notices.Interrupted(error.what, error.why))

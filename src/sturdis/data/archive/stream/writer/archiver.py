@@ -31,6 +31,9 @@ from sturdis.data.archive.stream.writer.stamps import Stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import liveness
 from sturdis.model.address import Address
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 EVERY = 1.0
 """Seconds between two segments while there are writes."""
@@ -247,6 +250,7 @@ class Archiver:
         An unreachable server is retried without backoff: its writes are not archived until we
         reconnect.
         """
+        logger.debug("retrying replication after %s", error)
         if error.code == "archive.no_room":
             self._report_no_room(error)
             return pause

@@ -22,6 +22,9 @@ from sturdis.data.archive.stream.loss.review import Quiet
 from sturdis.data.archive.stream.writer.integrity import SECONDS_FOR_AN_OBJECT
 from sturdis.data.archive.stream.writer.loss_watch import LossWatch
 from sturdis.errors import SturdisError
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 SAVE_BYTES, SAVE_SEGMENTS = 1 << 20, 300
 """The index is saved after this many bytes or segments. A search reads the rest itself."""
@@ -101,6 +104,7 @@ class Indexer:
                     self._count()
                 self._save_after(LEAST_BYTES if self._stop.is_set() else SAVE_BYTES)
             except SturdisError:  # the archiver reports a store that fails
+                logger.debug("retrying the index of deletions in %.0fs", RETRY_SECONDS)
                 is_last = self._stop.wait(RETRY_SECONDS)
 
     def _take_overflow(self) -> None:

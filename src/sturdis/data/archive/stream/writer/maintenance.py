@@ -33,6 +33,9 @@ from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.errors import ArchiveError
 from sturdis.model.address import Address
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 DAY_SECONDS = 86_400.0
 
@@ -206,6 +209,8 @@ class Maintenance:
         outcome = self._run_round(is_proof_only=not is_due, is_outgrown=is_outgrown)
         failed = outcome.is_worth_a_retry
         pause = min(RETRY_SECONDS if failed else SETTLE_SECONDS, interval)
+        if failed:
+            logger.debug("retrying the restore test and pruning in %.0fs", pause)
         if is_due or failed:
             self._due = time.monotonic() + (pause if failed else interval)
         self._baseline = baseline.after(outcome)

@@ -35,9 +35,12 @@ from sturdis.data.archive.stream.writer.succession import Successor
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model import replies
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.data.archive.stream.writer.archiver import Archiver
+
+logger = Logger(__name__)
 
 BUSY_BYTES = 32 << 10
 """A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
@@ -336,6 +339,7 @@ class Session:
             if error.code == "archive.damaged":
                 raise
             self._archiver.trouble(error.what, error.why)
+            logger.debug("retrying %s in %.0fs after %s", upload.name, upload.pause, error)
             upload.retry_at = time.monotonic() + upload.pause
             longest = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
             upload.pause = min(2 * upload.pause, longest)

@@ -1,0 +1,31 @@
+"""Opens the socket to a server."""
+
+import socket
+
+from sturdis.access import system
+from sturdis.access.redis import tls
+from sturdis.access.redis.link_errors import CONNECT_SECONDS, unreachable
+from sturdis.access.timing import TimedRequest
+from sturdis.model.address import Address
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+
+def connect(address: Address) -> socket.socket:
+    """Return a socket that is connected to the address, with TLS where that is asked for."""
+    context = None if address.tls is None else tls.context(address.tls)
+    with TimedRequest(logger, "connect to", address.without_login()):
+        try:
+            path = address.path
+            opened = system.connect_to(path, CONNECT_SECONDS) if path else _connected_port(address)
+        except OSError as error:
+            raise unreachable(address, error) from error
+        return opened if context is None else tls.wrap(opened, context, address)
+
+
+def _connected_port(address: Address) -> socket.socket:
+    opened = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    return opened

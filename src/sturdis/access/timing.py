@@ -1,0 +1,27 @@
+"""Logs a request with its duration and its result."""
+
+import time
+from typing import Self
+
+from sturdis.text.logs import Logger
+
+
+class TimedRequest:
+    """A context manager around one request. The block may set `result`, such as an HTTP status."""
+
+    def __init__(self, logger: Logger, action: str, subject: object) -> None:
+        self._logger = logger
+        self._action = action
+        self._subject = subject
+        self._began = time.monotonic()
+        self.result: object = "ok"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        # A caller that stops reading a download early has not made it fail.
+        if error is not None and not isinstance(error, GeneratorExit):
+            self.result = error
+        took_ms = 1000 * (time.monotonic() - self._began)
+        self._logger.debug("%s %s: %s (%.1f ms)", self._action, self._subject, self.result, took_ms)

@@ -1,0 +1,51 @@
+"""Writes what doctor saw and decided to the debug log.
+
+The text of a finding can quote a job's error, so only ids and numbers are logged.
+"""
+
+from sturdis.health.doctor.diagnosis import Diagnoses, ids_of
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.model.facts import Unseen
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+
+def log_queues(activity: ServerActivity | Unseen) -> None:
+    """Log the values that the rules compare, for each queue."""
+    if not logger.is_enabled or isinstance(activity, Unseen):
+        return
+    for queue in activity.seen_queues:
+        if not queue.is_examined:
+            logger.debug("%s: only counted, so doctor's rules do not run on it", queue.name)
+            continue
+        workers: object = "unknown"
+        if not isinstance(activity.clients, Unseen):
+            workers = len(activity.workers_of(queue.queue))
+        logger.debug(
+            "%s: jobs=%s workers=%s paused=%s rate_limited=%s at_concurrency=%s"
+            " no_progress=%s next_job_waited=%.1fs sample=%.1fs",
+            queue.name,
+            {state: jobs for state, jobs in queue.after.counts.items() if jobs},
+            workers,
+            queue.after.is_paused,
+            queue.after.is_limited,
+            queue.is_at_concurrency,
+            queue.stands_still,
+            queue.standstill.waited,
+            activity.seconds,
+        )
+
+
+def log_result(result: Diagnoses) -> None:
+    """Log each finding that is reported or ignored, and what could not be checked."""
+    if not logger.is_enabled:
+        return
+    for finding in result.found:
+        place = finding.place or "the server"
+        logger.debug("%s on %s: reported as %s", finding.id, place, finding.severity.value)
+    for finding in result.accepted:
+        place = finding.place or "the server"
+        logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, place)
+    for unseen in (*result.unseen, *result.accepted_unseen):
+        logger.debug("could not be checked: %s", ", ".join(ids_of(unseen)))
