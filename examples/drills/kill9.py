@@ -5,9 +5,9 @@ sturdis up --ephemeral --drills -- python examples/drills/kill9.py
 
 import sys
 
+from sturdis.api import Verdict
 from sturdis.drill import run
 from sturdis.drill.report import Choices, outcome_lines
-from sturdis.model.report import Verdict
 
 
 def main() -> int:

@@ -15,7 +15,7 @@ from inspect import Parameter
 from msgspec import NODEFAULT
 
 _IMPORT = re.compile(r"(?m)^from (sturdis[.\w]*) import (.+)")
-_MENTION = re.compile(r"`(sturdis(?:\.\w+)+)`")
+_MENTION = re.compile(r"`(sturdis(?:\.\w+){2,})`")
 
 
 def entries(docs):
@@ -30,15 +30,10 @@ def entries(docs):
 
 
 def documented(page):
-    """Return the names that a page imports, mentions in full, or takes from an imported module."""
+    """Return the names that a page imports, or mentions in full."""
     found = {":".join(name.rsplit(".", 1)) for name in _MENTION.findall(page)}
     for module, names in _IMPORT.findall(page):
-        for name in names.split(", "):
-            if inspect.ismodule(_resolve(f"{module}.{name}")):
-                used = re.findall(rf"\b{name}\.(\w+)\(", page)
-                found |= {f"{module}.{name}:{one}" for one in used}
-            else:
-                found.add(f"{module}:{name}")
+        found.update(f"{module}:{name}" for name in names.split(", "))
     return sorted(found)
 
 

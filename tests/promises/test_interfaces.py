@@ -75,10 +75,10 @@ def test_new_record_has_only_documented_names():
     recorded = [*python_api.entries(ROOT / "docs")]
     names = {entry.partition("(")[0] for entry in recorded}
     assert names >= {
-        "sturdis.verify.run:verify", "sturdis.address:parse", "sturdis.target:ClusterRequest",
-        "sturdis.report:Verdict.FAIL",
+        "sturdis.api:verify", "sturdis.api:parse_address", "sturdis.api:ClusterRequest",
+        "sturdis.api:Verdict.FAIL",
     }  # fmt: skip
-    assert "sturdis.restore.run:Restoring" not in names
+    assert {name.partition(":")[0] for name in names} == {"sturdis", "sturdis.api"}
     assert not [*python_api.lost(recorded)]
 
 

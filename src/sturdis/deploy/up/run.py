@@ -28,6 +28,8 @@ from sturdis.text.invocation import sturdis
 IN_USE = "Address already in use"
 """What servers log when their port is taken: strerror(EADDRINUSE)."""
 
+__all__ = ["UpRequest", "up"]
+
 FREE_PORT_ATTEMPTS = 3
 """How many starts are tried when another program takes a port that was free."""
 

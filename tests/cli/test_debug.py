@@ -1,0 +1,219 @@
+"""`--debug` shows requests and decisions, and never a secret or anything about a job."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sturdis import __version__
+from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.model.address import Address
+from sturdis.text.logs import Logger
+from tests.support import buckets, preloaded
+from tests.support.debug import LINE, captured_log, debug_log
+from tests.support.journals import node_application
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.watching import hook, waiting
+
+pytestmark = pytest.mark.tier("embedded")
+
+MARKER = "TOPSECRET"
+
+DURATION = r"\([\d.]+ ms\)"
+
+
+@pytest.fixture
+def server(tmp_path):
+    user = ("--user", "app", "on", f">{MARKER}", "~*", "&*", "+@all")
+    settings = ("--masterauth", MARKER, "--repl-diskless-sync-delay", "0", *user)
+    with start_server(tmp_path / "data", *settings) as started:
+        yield started
+
+
+@pytest.fixture
+def url(server):
+    return f"redis://app:{MARKER}@{LOOPBACK}:{server.port}"
+
+
+def safe_log(stderr):
+    assert "Logging error" not in stderr
+    log = debug_log(stderr)
+    assert log.startswith(f"sturdis {__version__}")
+    assert MARKER not in log.upper()
+    assert buckets.SECRET not in log
+    return log
+
+
+def logged(*words, **environ):
+    return safe_log(sturdis("--debug", *words, env=os.environ | environ).stderr)
+
+
+@pytest.mark.parametrize(
+    ("line", "variable"),
+    [
+        ("--debug queues pause", ""),
+        ("queues --debug pause", ""),
+        ("queues pause --debug", "0"),
+        ("queues pause", "1"),
+        ("--debug queues pause --debug", "true"),
+    ],
+)
+def test_the_log_is_the_only_difference(url, line, variable):
+    arguments = (url, "missing", "--json")
+    plain = sturdis("queues", "pause", *arguments, env=os.environ | {"STURDIS_DEBUG": "0"})
+    done = sturdis(*line.split(), *arguments, env=os.environ | {"STURDIS_DEBUG": variable})
+    assert (done.returncode, done.stdout) == (plain.returncode, plain.stdout)
+    assert LINE.sub("", done.stderr) == plain.stderr
+    assert safe_log(done.stderr).count("queues pause, options:") == 1
+
+
+def test_doctor_logs_its_inputs_its_requests_and_its_decisions(server, url, home):
+    for queue in ("mails", "reports"):
+        server.call_all(waiting(queue, 5))
+    (home / ".env").write_text(f"REDIS_URL={url}\n")
+    (home / "sturdis.yaml").write_text("ignore: ['workers.none:reports']\n")
+    log = logged("doctor")
+    assert f"address: redis://{LOOPBACK}:{server.port}, from REDIS_URL in .env" in log
+    assert "config: sturdis.yaml, from the current directory" in log
+    assert "valkey_version" in log
+    assert re.search(rf"CLIENT LIST {DURATION}", log)
+    assert "bull:mails: jobs={'waiting': 5} workers=0" in log
+    assert "workers.none on bull:mails: reported" in log
+    assert "workers.none on bull:reports: not reported" in log
+
+
+def test_every_command_that_the_server_counts_is_logged(server, url):
+    server.call_all([*waiting("mails", 50), ("CONFIG", "RESETSTAT")])
+    log = logged("queues", "export", url, "-o", "jobs.jsonl")
+    batches = re.findall(rf"(?m)^redis://\S+ (.*) {DURATION}$", log)
+    commands = [part for batch in batches for part in batch.split(", ")]
+    count = sum(int(part.split()[0]) if " x " in part else 1 for part in commands)
+    own_commands = len(("CONFIG RESETSTAT", "PING", "HELLO"))
+    assert count == int(server.info("stats")["total_commands_processed"]) - own_commands
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        (MARKER,),
+        ("auth", "app", f"{MARKER}2"),
+        ("config", MARKER),
+        ("config", "get", "masterauth"),
+        ("set", MARKER, MARKER),
+        ("eval", f"return redis.error_reply('{MARKER} x')", "0"),
+    ],
+)
+def test_typed_commands_and_their_replies_are_not_logged(url, words):
+    assert re.search(rf"AUTH {DURATION}", logged("cli", url, *words))
+
+
+@pytest.mark.parametrize("login", [f"{MARKER}@", f":{MARKER}@", f"app:{MARKER} x/@y@", "app@"])
+def test_a_failed_login_is_logged_without_the_password(server, login):
+    server.call("CONFIG", "SET", "requirepass", "other")
+    log = logged("queues", f"redis://{login}{LOOPBACK}:{server.port}", REDISCLI_AUTH=f"{MARKER}2")
+    assert " raised at sturdis." in log
+
+
+@pytest.mark.slow
+def test_watch_logs_why_an_alert_is_held_back_and_then_sent(server, url):
+    server.call_all(waiting("mails", 5))
+    with hook() as receiver:
+        secret_url = f"{receiver.url}/{MARKER}"
+        words = ("watch", url, "--once", "--state", "state", "--notify", secret_url)
+        log = "\n".join(logged(*words, "--heartbeat", secret_url) for _round in range(2))
+    assert "workers.none" in "".join(receiver.bodies)
+    decisions = r"(?s)workers.none on bull:mails: not sent.*workers.none on bull:mails: to be sent"
+    assert re.search(decisions, log)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.tier("s3")
+@pytest.mark.parametrize(
+    ("mode", "reason"),
+    [
+        ((), r"drain at offset \d+, missing jobs {'bull:mails': 20}: open"),
+        (("--exports",), "lost=20 .* kind=drain"),
+    ],
+    ids=["replication", "exports"],
+)
+def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_path):
+    store = f"s3://{buckets.BUCKET}/debug"
+    output = tmp_path / "backup.log"
+    with (
+        buckets.s3_server(tmp_path / "s3"),
+        node_application(server.port) as application,
+        output.open("w") as file,
+    ):
+        for number in range(20):
+            job = f"'{MARKER}', {{ text: '{MARKER}' }}, {{ jobId: '{MARKER}{number}' }}"
+            application(f"await queue('mails').add({job});")
+        words = ("archive", "run", url, store, *mode, "--debug")
+        backup = preloaded.Process(words, stdout=file, stderr=file)
+        try:
+            wait_until(lambda: sturdis("archive", "status", url, store).returncode == 0, "a backup")
+            application("await queue('mails').drain();")
+            wait_until(
+                lambda: re.search(reason, logged("archive", "status", url, store)), "the loss"
+            )
+            log = logged("restore", store, "--into", url, "--queue", "mails", "--yes")
+        finally:
+            backup.send_signal(signal.SIGTERM)
+            backup.wait(PATIENCE)
+    assert server.call("LLEN", "bull:mails:wait") == 20
+    assert "bull:mails: state=waiting verdict=back jobs=20" in log
+    assert re.search(rf"(?m)^read \S+: ok {DURATION}", log)
+    assert re.search(rf"(?m)^upload \S+: ok {DURATION}", safe_log(output.read_text()))
+
+
+def test_a_retry_is_logged(server):
+    link = ReconnectingLink(Address(LOOPBACK, server.port))
+    with captured_log() as lines:
+        link.call_all([("DBSIZE",)])
+        server.call("CLIENT", "KILL", "TYPE", "normal")
+        assert link.call_all([("DBSIZE",)]) == [0]
+        link.close()
+    assert "retrying on a new connection after target.lost" in lines
+
+
+def python(program, *arguments, **environ):
+    command = [sys.executable, "-c", program, *arguments]
+    environ = os.environ | environ
+    return subprocess.run(command, capture_output=True, text=True, check=True, env=environ)
+
+
+def test_the_library_configures_nothing(url):
+    program = (
+        "import logging, sys; from sturdis.api import call; call(['ping'], sys.argv[1]);"
+        "logger = logging.getLogger('sturdis');"
+        "print(logger.level, logger.handlers, logging.root.handlers)"
+    )
+    done = python(program, url, STURDIS_DEBUG="1")
+    assert (done.stdout, done.stderr) == ("0 [] []\n", "")
+
+
+@pytest.mark.parametrize(
+    "words", [("--help",), ("doctor", "--help"), ("status",), ("spec", "show")]
+)
+def test_without_the_option_logging_is_not_imported(words):
+    program = (
+        "import sys; from sturdis.cli import main; main.run(sys.argv[1:]);"
+        "print('logging' in sys.modules)"
+    )
+    assert python(program, *words).stdout.endswith("False\n")
+
+
+@given(st.text())
+def test_a_name_cannot_add_a_line_or_control_the_terminal(name):
+    with captured_log() as lines:
+        Logger("sturdis.test").debug("queue %s failed with %s", name, ValueError(MARKER))
+    (line,) = lines
+    assert line.isprintable()
+    assert line.endswith(" failed with ValueError")
