@@ -110,6 +110,8 @@ RUN = re.compile(
 @every_text
 def test_cited_symbols_exist(path):
     for cited in CITED.findall(path.read_text()):
+        # A former path would still import, but leads a reader nowhere.
+        assert (ROOT / "src/sturdis" / cited.partition("/")[0]).is_dir(), cited
         pkgutil.resolve_name("sturdis." + cited.replace("/", ".").removesuffix(".py"))
 
 
@@ -164,13 +166,11 @@ def test_index_lists_every_decision():
             assert f"({path.name}#{anchor})" in index
 
 
-def test_the_walkthrough_draws_the_layers_of_the_import_contract():
+def test_the_architecture_page_draws_the_layers_of_the_import_contract():
     contracts = tomllib.loads(text("pyproject.toml"))["tool"]["importlinter"]["contracts"]
     layers = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
-    drawing = text("docs/walkthrough.md").split("```")[1].strip().splitlines()
-    assert [line.split("  ")[0] for line in drawing] == [
-        layer.replace("sturdis.", "") for layer in layers[0]
-    ]
+    drawing = text("docs/architecture.md").split("```")[1].strip().split("\n   ↓\n")
+    assert [line.split("  ")[0] for line in drawing] == layers[0]
 
 
 def test_make_help_lists_every_target():

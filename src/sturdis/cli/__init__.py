@@ -1,1 +1,4 @@
-"""The command line: a file or a folder for each verb, and one error boundary."""
+"""The command line: a file or a directory for each command, and main.py, which prints errors.
+
+Code belongs here if it parses options, asks a question or prints. No other package imports click.
+"""

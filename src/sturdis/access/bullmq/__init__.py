@@ -1,1 +1,1 @@
-"""Job operations shared by all commands: finding, reading, saving, pausing and restoring."""
+"""Reads and writes BullMQ's keys: finds queues, and reads, saves, pauses and restores jobs."""
