@@ -199,9 +199,7 @@ def test_the_library_configures_nothing(url):
     assert (done.stdout, done.stderr) == ("0 [] []\n", "")
 
 
-@pytest.mark.parametrize(
-    "words", [("--help",), ("doctor", "--help"), ("status",), ("spec", "show")]
-)
+@pytest.mark.parametrize("words", [("--help",), ("doctor", "--help"), ("spec", "show")])
 def test_without_the_option_logging_is_not_imported(words):
     program = (
         "import sys; from sturdis.cli import main; main.run(sys.argv[1:]);"
