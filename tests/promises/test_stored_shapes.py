@@ -136,7 +136,7 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
             names.update(decoded_names(tree))
         members = vars(importlib.import_module(f"sturdis.{module}"))
         found |= {members[name] for name in names if isinstance(members.get(name), type)}
-    assert stored_formats.resolve("watch.observer:Stored") in found
+    assert stored_formats.resolve("health.watch.observe.observer:Stored") in found
     unlisted = sorted(f"{cls.__module__}:{cls.__name__}" for cls in found - covered)
     assert not unlisted, f"add {unlisted} to FORMATS in stored_formats.py"
 
