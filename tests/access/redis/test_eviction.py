@@ -1,10 +1,15 @@
 """Reading jobs does not change which keys the server evicts next, or Sturdis warns first."""
 
+import json
+from random import Random
+
 import pytest
 
+from sturdis.access.redis.client import Link, ask
+from sturdis.model.address import Address
 from tests import matrix
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, leave_free, start_server
+from tests.support.servers import LOOPBACK, PATIENCE, leave_free, start_server, wait_until
 from tests.support.watching import waiting
 
 JOBS = [f"bull:mails:{number}" for number in range(1, 6)]
@@ -76,3 +81,48 @@ def test_a_user_without_the_permission_is_told_which_it_needs(home):
         server.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-client")
         leave_free(server, 200_000)
         assert "+client|no-touch" in run(server, *READS[0], user="reader:secret@").stderr
+
+
+CRASHING = "redis-8.0"
+"""It crashes if a connection with NO-TOUCH wakes a blocked client."""
+
+
+@pytest.mark.slow
+@pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
+def test_the_write_checks_of_verify_do_not_crash_the_server(home):
+    with counting_reads(home / "data", CRASHING) as server:
+        server.call_all(waiting("mails", 5))
+        findings = json.loads(run(server, "verify", "--write", "--json").stdout)["checks"]
+        assert server.call("LLEN", "bull:mails:wait") == 5
+    assert {one["id"]: one["verdict"] for one in findings}["bullmq.features"] == "pass"
+
+
+@pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
+def test_any_order_of_reads_and_writes_wakes_workers_and_touches_no_job(home):
+    wake = (b"ZADD", b"marker", 0, 0)
+    writes = (
+        lambda link: link.call("zadd", "marker", 0, 0),
+        lambda link: link.call("EVAL", "redis.call('ZADD', 'marker', 0, 0)", 0),
+        lambda link: link.call_all([("GET", "other"), wake]),
+        lambda link: link.call_many([wake]),
+        lambda link: (link.send(wake), link.receive()),
+        lambda link: [link.call(*words) for words in (["MULTI"], wake, ["GET", "other"], ["EXEC"])],
+    )
+    random = Random(1)  # noqa: S311  no secret
+    with (
+        counting_reads(home / "data", CRASHING) as server,
+        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as link,
+        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as worker,
+    ):
+        server.call_all(waiting("mails", 5))
+        before = uses(server)
+        for _step in range(60):
+            if random.random() < 0.2:
+                assert link.reopen()
+            if random.random() < 0.7:
+                assert ask(link, [("HGET", random.choice(JOBS), "name")]) == [b"mail"]
+            worker.send(("BZPOPMIN", "marker", 0))
+            wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "a blocked worker")
+            random.choice(writes)(link)
+            assert worker.receive() == (b"marker", b"0", b"0")
+        assert uses(server) == before

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Literal
 
-from sturdis.access.redis import budget
 from sturdis.access.redis.client import Link, NoRoomError, RefusedError
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.errors import TargetError
@@ -81,10 +80,9 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     if isinstance(link, ClusterLink) and not keys:
         raise _without_hash_tag(queue)
     script_arguments = (queue.key(""), release, *arguments)
-    with budget.touching(link):
-        reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
-        if isinstance(reply, ErrorReply) and reply.wants_key:
-            reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
+    reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
+    if isinstance(reply, ErrorReply) and reply.wants_key:
+        reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
     return reply
 
 

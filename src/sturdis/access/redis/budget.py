@@ -5,8 +5,7 @@ Sizes are uneven, so nothing is sampled: the bound for a part of a key is the si
 
 import math
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
@@ -82,7 +81,7 @@ class Budget:
     """Those that have not been refused. Redis 6 has only the second."""
     purpose: Purpose = "look"
     has_no_touch: bool | None = None
-    """Whether CLIENT NO-TOUCH is on; None until it is needed."""
+    """Whether CLIENT NO-TOUCH is in use; None until it is needed."""
     client_limit: float | None = None
     """The reply size at which the server's settings close a connection; None until needed."""
     largest_batch: float = math.inf
@@ -141,17 +140,6 @@ def _prepared(link: Connection) -> Budget:
     if budget.read_at == -math.inf:
         _refresh(link, budget)
     return budget
-
-
-@contextmanager
-def touching(link: Connection) -> Iterator[None]:
-    """Let commands count as use of their keys, so that a changed job is not evicted next."""
-    if not of(link).has_no_touch:
-        yield
-        return
-    link.call_all([eviction.TOUCH])
-    yield
-    link.call_all([eviction.NO_TOUCH])
 
 
 def _info(link: Connection, *section: str) -> dict[str, str]:

@@ -244,6 +244,16 @@ class Link(AbstractContextManager["Link"]):
         elif command in (eviction.NO_TOUCH, eviction.TOUCH):
             self._session["NO-TOUCH"] = command
 
+    def _switch_touch_mode(self, commands: Sequence[Command]) -> None:
+        """Once NO-TOUCH is in use, turn it off before writes and on before reads; eviction.py."""
+        if "NO-TOUCH" not in self._session or "MULTI" in self._session:
+            return
+        mode = eviction.mode_for(commands)
+        if mode is not None and mode != self._session["NO-TOUCH"]:
+            reply = self.call(*mode)
+            if mode == eviction.TOUCH:
+                allowed(reply, "CLIENT NO-TOUCH cannot be turned off", "run the command again")
+
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
         """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
 
@@ -251,6 +261,7 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
         """
         self.call_all(())
+        self._switch_touch_mode(commands)
         replies: list[Any] = []
         if self._log:
             self._log.sent(commands)
@@ -276,6 +287,7 @@ class Link(AbstractContextManager["Link"]):
         Raises:
             TargetError: `target.silent` or `target.lost`.
         """
+        self._switch_touch_mode(commands)
         sent = b"".join(map(packed, commands))
         if self._log:
             self._log.sent(commands)

@@ -2,9 +2,13 @@
 
 Under an LRU or LFU policy, a read makes a key look recently used. After a search through old
 completed jobs, the server would evict waiting jobs first. CLIENT NO-TOUCH prevents that.
+
+The invariant: NO-TOUCH is off whenever a connection may write. Some versions, such as Redis 8.0.2,
+crash if a connection with NO-TOUCH wakes a blocked worker (redis/redis#14415). A job that was just
+changed should also count as used, so that it is not evicted next.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from sturdis.model import servers
 from sturdis.model.replies import Command, counted_memory, number
@@ -17,6 +21,30 @@ NO_TOUCH_SINCE = (7, 2)
 
 NEARLY_FULL = 0.75
 """The share of maxmemory from which evictions are expected before other reads restore the order."""
+
+_KEY_READS = frozenset({
+    "DUMP", "EVAL_RO", "EXISTS", "GET", "HEXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET",
+    "HPEXPIRETIME", "HRANDFIELD", "HSCAN", "HSTRLEN", "HTTL", "LINDEX", "LLEN", "LPOS", "LRANGE",
+    "MEMORY", "MGET", "OBJECT", "PEXPIRETIME", "PTTL", "SCAN", "SCARD", "SISMEMBER", "SMEMBERS",
+    "SMISMEMBER", "SRANDMEMBER", "SSCAN", "STRLEN", "TTL", "TYPE", "XINFO", "XLEN", "XPENDING",
+    "XRANGE", "XREAD", "XREVRANGE", "ZCARD", "ZCOUNT", "ZMSCORE", "ZRANGE", "ZRANGEBYSCORE",
+    "ZRANK", "ZREVRANGE", "ZREVRANGEBYSCORE", "ZSCAN", "ZSCORE",
+})  # fmt: skip
+
+_WITHOUT_KEYS = frozenset({
+    "ACL", "ASKING", "AUTH", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "DBSIZE", "HELLO", "INFO",
+    "LATENCY", "PING", "PSUBSCRIBE", "PUBSUB", "SELECT", "SLOWLOG", "SUBSCRIBE", "TIME",
+})  # fmt: skip
+
+
+def mode_for(commands: Iterable[Command]) -> Command | None:
+    """Return `NO_TOUCH` if commands only read keys, `TOUCH` if they may write, or else None."""
+    words = {command[0] for command in commands}
+    names = {word.decode("latin-1") if isinstance(word, bytes) else word for word in words}
+    names -= _WITHOUT_KEYS
+    if not names:
+        return None
+    return NO_TOUCH if names <= _KEY_READS else TOUCH
 
 
 def depends_on_reads(info: Mapping[str, str]) -> bool:
