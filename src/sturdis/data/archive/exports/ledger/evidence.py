@@ -10,6 +10,7 @@ from typing import NamedTuple
 from sturdis.access.bullmq import events, history, reader
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart
 from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.bullmq.releases import BULL
 from sturdis.access.bullmq.restore_file import queue_of
 from sturdis.access.local import clock
 from sturdis.access.redis.client import Link, ask
@@ -117,16 +118,32 @@ def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> b
 
 
 def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collection[Queue]) -> None:
-    """Extend a flush or a restart to those Bull queues of a database whose counters hide it.
+    """Extend a flush or a restart to the queues of a database that have no events to show it.
 
-    New jobs soon raise a counter above what it was.
+    Only their id counters could, but new jobs or a restore soon raise a counter again.
     """
-    has_old_data = any(entry.is_unchanged or _has_survivor(table, entry) for entry in entries)
-    if has_old_data or not any(entry.was_reset for entry in entries):
+    if any(entry.is_unchanged or _has_survivor(table, entry) for entry in entries):
         return
-    for entry in entries:
-        if entry.is_bull and not entry.was_reset:
-            table.note_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
+
+    # A queue whose events continue proves that the flush hit another database.
+    # Otherwise it explains why jobs are gone from a queue that no worker has touched.
+    if not any(entry.cursor and not entry.was_reset for entry in entries):
+        for entry in entries:
+            if _is_untouched_since_restore(entry):
+                table.note_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
+
+    # Bull's jobs can run without leaving a trace, so another queue must confirm the flush.
+    if any(entry.was_reset for entry in entries):
+        for entry in entries:
+            if entry.is_bull and not entry.was_reset:
+                table.note_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
+
+
+def _is_untouched_since_restore(entry: QueueEntry) -> bool:
+    """Return whether a BullMQ queue had jobs but never an event, as a restore leaves it."""
+    if entry.major <= BULL or entry.cursor or entry.gaps:
+        return False
+    return entry.exported is not None and entry.exported.jobs > 0
 
 
 def _has_survivor(table: JobTable, entry: QueueEntry) -> bool:
@@ -151,7 +168,8 @@ def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> 
     The table must have caught up just before.
     """
     # Finished jobs matter only if something other than retention may have deleted them.
-    condition = "is_early" if entry.cleaned or entry.gaps else _OPEN
+    needs_finished = entry.cleaned or entry.gaps or _is_untouched_since_restore(entry)
+    condition = "is_early" if needs_finished else _OPEN
     state = live.states(link, [queue]).get(queue)
     cursor = table.select(entry, ", ".join(_Candidate._fields), f"{condition} AND presence = ''")
     candidates = [*map(_Candidate._make, cursor)]
