@@ -140,7 +140,7 @@ def test_watch_logs_why_an_alert_is_held_back_and_then_sent(server, url):
     ("mode", "reason"),
     [
         ((), r"drain at offset \d+, missing jobs {'bull:mails': 20}: open"),
-        (("--exports",), "lost=20 .* kind=drain"),
+        (("--exports",), r"(?s)lost=20 .* kind=drain.*bull:mails: drain after \d+: open"),
     ],
     ids=["replication", "exports"],
 )
@@ -171,6 +171,17 @@ def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_pat
     assert "bull:mails: state=waiting verdict=back jobs=20" in log
     assert re.search(rf"(?m)^read \S+: ok {DURATION}", log)
     assert re.search(rf"(?m)^upload \S+: ok {DURATION}", safe_log(output.read_text()))
+
+
+@pytest.mark.slow
+def test_ignore_rules_and_a_loss_are_logged_by_watch_and_verify(server, url):
+    server.call_all(waiting("mails", 20))
+    words = ("watch", url, "--once", "--state", "state", "--ignore", "workers.none")
+    assert "workers.none on bull:mails: not sent, because an ignore rule matches" in logged(*words)
+    server.call("DEL", *server.call("KEYS", "bull:mails:*"))
+    assert "jobs.lost on bull:mails: to be sent, lost_jobs=20" in logged(*words)
+    log = logged("verify", url, "--ignore", "persistence.appendonly")
+    assert "persistence.appendonly on the server: not counted, because an ignore rule" in log
 
 
 def test_a_retry_is_logged(server):

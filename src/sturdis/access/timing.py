@@ -20,8 +20,10 @@ class TimedRequest:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        # A caller that stops reading a download early has not made it fail.
-        if error is not None and not isinstance(error, GeneratorExit):
-            self.result = error
         took_ms = 1000 * (time.monotonic() - self._began)
-        self._logger.debug("%s %s: %s (%.1f ms)", self._action, self._subject, self.result, took_ms)
+        request = (self._action, self._subject)
+        # A caller that stops reading a download early has not made it fail.
+        if error is None or isinstance(error, GeneratorExit):
+            self._logger.debug("%s %s: %s (%.1f ms)", *request, self.result, took_ms)
+        else:
+            self._logger.debug("%s %s: failed with %s (%.1f ms)", *request, error, took_ms)

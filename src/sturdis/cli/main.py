@@ -115,9 +115,11 @@ class LazyGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept `help [COMMAND]` and `version`."""
         ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
-        if args[:1] == [debug.OPTION] and not ctx.resilient_parsing:
+        # These two words are not commands, so nothing else parses their options.
+        words = [word for word in args if word != debug.OPTION]
+        if words[:1] in (["help"], ["version"]) and words != args and not ctx.resilient_parsing:
             debug.start()
-            args = args[1:]
+            args = words
         if args[:1] == ["help"] and not ctx.resilient_parsing:
             click.echo(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
             ctx.exit()

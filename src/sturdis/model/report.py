@@ -10,6 +10,9 @@ from msgspec.structs import replace
 from sturdis import errors
 from sturdis.model.ignore import Rules, unseen_ids
 from sturdis.text import units
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 
 class Verdict(Enum):
@@ -107,6 +110,8 @@ def accept(finding: Finding, rules: Rules) -> Finding:
     parts = tuple(accept(part, rules) for part in finding.parts)
     open_parts = [part for part in parts if not part.accepted]
     if rules.accept(finding.ids, finding.queue, finding.prefix) or (parts and not open_parts):
+        place = finding.queue or "the server"
+        logger.debug("%s on %s: not counted, because an ignore rule matches", finding.check, place)
         return replace(finding, parts=parts, accepted=True)
     if len(open_parts) == len(parts):
         return finding

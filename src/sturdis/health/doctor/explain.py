@@ -43,7 +43,9 @@ def log_result(result: Diagnoses) -> None:
         return
     for finding in result.found:
         place = finding.place or "the server"
-        logger.debug("%s on %s: reported as %s", finding.id, place, finding.severity.value)
+        logger.debug(
+            "%s on %s: reported by doctor as %s", finding.id, place, finding.severity.value
+        )
     for finding in result.accepted:
         place = finding.place or "the server"
         logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, place)

@@ -24,7 +24,7 @@ NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
 NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
 
 LONG_LIST = 2_000
-"""The list length from which a round reads only a sample: one page of `jobs.lists`."""
+"""The list length from which a round reads only a sample: one page of `access/bullmq/lists.py`."""
 
 SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
 

@@ -43,7 +43,10 @@ from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
 from sturdis.text.invocation import sturdis
+from sturdis.text.logs import Logger
 from sturdis.text.redaction import without_passwords
+
+logger = Logger(__name__)
 
 EVERY, EVERY_IF_BILLED = 60.0, 900.0
 """Default seconds between rounds, and the default for providers that bill each command."""
@@ -299,8 +302,13 @@ class Watcher(AbstractContextManager["Watcher"]):
         detected = (*round_.diagnoses.found, *missed, *self._dispatcher.findings())
         current = []
         for finding in (*detected, *self._mistakes):
-            is_repeat = finding.id == "keys.flushed" and has_sent_flush
-            if is_alarm(finding) and not (self._is_accepted(finding) or is_repeat):
+            if self._is_accepted(finding):
+                _log_not_sent(finding, "an ignore rule matches")
+            elif not is_alarm(finding):
+                _log_not_sent(finding, "it belongs in the digest")
+            elif finding.id == "keys.flushed" and has_sent_flush:
+                _log_not_sent(finding, "the flush was already reported")
+            else:
                 current.append(finding)
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         tracked = state.findings.items()
@@ -309,8 +317,12 @@ class Watcher(AbstractContextManager["Watcher"]):
             kept, round_, current, self._settings.repeat, emptied, commands=commands
         )
         window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
-        news = (new for new in updates if not events.is_known(new, state.events, window, notified))
-        return all_events, [*notices, *news]
+        for update in updates:
+            if events.is_known(update, state.events, window, notified):
+                _log_not_sent(update.finding, "the same loss was already reported")
+            else:
+                notices.append(update)
+        return all_events, notices
 
     def _digest(self, round_: Round, figures: Mapping[str, Figures]) -> list[Notice]:
         """Add a round to the digest, and return its notices if it is due."""
@@ -330,13 +342,17 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _is_intended(self, change: events.Event) -> bool:
         """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
         if self._is_accepted(change.finding):
+            _log_not_sent(change.finding, "an ignore rule matches")
             return True
         if change.finding.id != events.LOST:
             return False
         stated = [self._expected]
         if self._archive:
             stated.append(backup.expected(self._archive, self._target.key_files))
-        return any(expected.of(change.lost[0]).is_drained_on_purpose for expected in stated)
+        if any(expected.of(change.lost[0]).is_drained_on_purpose for expected in stated):
+            _log_not_sent(change.finding, "a per-queue rule allows draining")
+            return True
+        return False
 
     def _plan_full_check(self, round_: Round) -> None:
         """Have the next round check all keys if a finding cannot end otherwise."""
@@ -444,3 +460,9 @@ def send_test(settings: Settings, target: str) -> dict[str, str]:
     destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
     failures = {destination.name: destination.send(message) for destination in destinations}
     return failures | ({"heartbeat": heartbeat.beat()} if heartbeat else {})
+
+
+def _log_not_sent(finding: Diagnosis, reason: str) -> None:
+    logger.debug(
+        "%s on %s: not sent, because %s", finding.id, finding.place or "the server", reason
+    )

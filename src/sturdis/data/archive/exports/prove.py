@@ -21,6 +21,9 @@ from sturdis.errors import ArchiveError, ServerError
 from sturdis.model import servers
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 ANY_RELEASE = 5
 """The BullMQ version assumed for queues that record none. It affects only the order of jobs."""
@@ -46,6 +49,7 @@ def prove(
                 raise
             differences = [f"{error.what}: {error.why}"]
         else:
+            logger.debug("restore test: the following restore goes to a temporary server")
             databases = 1 + max((state.db for state in record.queues), default=0)
             with _scratch_server(program, folder, databases) as link:
                 differences = [*_differences(link, path, record, checkpoint)]

@@ -22,6 +22,9 @@ from sturdis.data.archive.exports.records import (
     time_of,
 )
 from sturdis.model.bullmq.queues import Queue
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 MINOR_LOSSES, QUIET_LOSSES = 50, 20
 """How many such losses are remembered. Some applications delete queues all day."""
@@ -75,10 +78,30 @@ def undecided(found: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
     """Return the losses whose exports are never pruned, each with only its missing queues."""
     losses = []
     for loss in found:
+        _log_decisions(loss, listing)
         queues = {*missing(loss, listing)} - {*loss.quiet}
         if queues and (loss.is_major or not loss.is_finished):
             losses.append(narrowed(loss, queues, listing))
     return tuple(losses)
+
+
+def _log_decisions(loss: Loss, listing: Listing) -> None:
+    if not logger.is_enabled:
+        return
+    for queue in loss.queues:
+        if queue in loss.back:
+            decision = "closed, because its jobs are restored"
+        elif listing.has(loss.export_ms, acceptance(queue)):
+            decision = "closed, because it was acknowledged"
+        elif listing.expected.excuses(loss.kind, queue):
+            decision = "no alert, because a per-queue rule allows it"
+        elif queue in loss.quiet or loss.is_finished:
+            decision = "no alert, because its jobs had finished, probably ran or were cleaned"
+        elif not loss.is_major:
+            decision = "no alert, because nothing proves a deletion"
+        else:
+            decision = "open"
+        logger.debug("%s: %s after %d: %s", queue, loss.kind or "loss", loss.export_ms, decision)
 
 
 def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:

@@ -108,6 +108,8 @@ def compare(
     queues = {} if round_.has_all_queues else dict(before.queues)
     queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
     losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
+    if losses:
+        logger.debug("unfinished jobs that are gone without an event: %s", losses)
     events = [Event(cause) for cause in causes]
     if causes and losses:
         # A restart, failover or flush explains all losses, so they become part of that event.
@@ -347,5 +349,8 @@ def worth_telling(
     if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
         logger.debug("%s: not sent, because it was sent too often in the last hour", event.id)
         return None
+    logger.debug(
+        "%s on %s: to be sent, lost_jobs=%d", event.id, event.place or "the server", lost_jobs
+    )
     note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
     return Notice("event", at, event, note, lost_jobs)

@@ -20,7 +20,7 @@ from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.judge.resolution import name_filters
 from sturdis.health.watch.notices import FAILING
-from sturdis.health.watch.stats.failure_baseline import LONG_STREAK, STREAK, Failing, Runs
+from sturdis.health.watch.stats.failure_baseline import LIMITS, LONG_STREAK, STREAK, Failing, Runs
 from sturdis.health.watch.stats.tally import OTHER_NAMES, Record
 from sturdis.model.bullmq.failures import grouped
 from sturdis.model.report import Severity
@@ -77,10 +77,12 @@ def _log_counts(context: QueueContext) -> None:
     total = context.record.total
     if logger.is_enabled and (total.pending or total.failing):
         logger.debug(
-            "%s: failures: in_a_row=%d usual_share=%.3f below_threshold=%s incident=%s",
-            context.queue.name, total.failed_in_a_row, total.usual_share, total.windows,
+            "%s: failures: in_a_row=%d usual_share=%.3f incident=%s",
+            context.queue.name, total.failed_in_a_row, total.usual_share,
             total.failing,
         )  # fmt: skip
+        for name, window in total.windows.items():
+            logger.debug("%s: %s is below %s", context.queue.name, window, LIMITS[name])
 
 
 def _begin_incidents(context: QueueContext) -> None:

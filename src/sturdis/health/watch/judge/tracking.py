@@ -324,7 +324,7 @@ def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind 
         _log(tracked, "not sent until the next check confirms it")
         return None
     if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
-        _log(tracked, "to be sent, because it is new, is worse or has spread")
+        _log(tracked, f"to be sent, because {_what_changed(tracked)}")
         return "problem" if is_problem(finding) else "risk"
     is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
     if is_critical and round_.at - tracked.notified_at >= repeat_seconds:
@@ -332,6 +332,14 @@ def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind 
         return "reminder"
     _log(tracked, "already sent")
     return None
+
+
+def _what_changed(tracked: Tracked) -> str:
+    if not tracked.notified_urgency:
+        return "it is new"
+    if tracked.new_subjects:
+        return "it affects more than before"
+    return "it is more urgent than before"
 
 
 def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:

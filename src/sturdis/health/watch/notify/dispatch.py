@@ -150,7 +150,7 @@ class Dispatcher:
     def _deliver_to(self, destination: Destination) -> bool:
         failure = self._page(destination) if destination.is_pager else self._send(destination)
         if failure:
-            logger.debug("retrying a notification at the next check")
+            logger.debug("%s failed, retrying at the next check", destination.name)
             with self._saving:
                 self._warn(f"{destination.name} failed, and is tried again next round: {failure}")
         return not failure
@@ -160,6 +160,7 @@ class Dispatcher:
         if not (notices := state.outbox[destination.key]):
             return ""
         if not (failure := destination.send(self._deployment.message(state.target, notices))):
+            logger.debug("%s: delivered, notices=%d", destination.name, len(notices))
             state.outbox[destination.key] = []
             self._save()
         return failure
@@ -176,6 +177,7 @@ class Dispatcher:
             key = opened.get(incident) or self._key(incident)
             if failure := pager.send(self._deployment.message(state.target, notices), key):
                 break
+            logger.debug("%s: delivered, notices=%d", pager.name, len(notices))
             del by_incident[incident]
             if notices[0].kind != "event":
                 opened[incident] = key

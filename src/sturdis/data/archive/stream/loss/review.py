@@ -164,8 +164,6 @@ def update(
         elif _is_open(loss, sizes, expected):
             _log_loss(loss, "open")
             open_losses.append(loss)
-        else:
-            _log_loss(loss, "closed, because it is restored, acknowledged or expected")
     review.losses = open_losses
     logger.debug("searched up to offset %d: open_losses=%d", review.offset, len(open_losses))
 
@@ -178,19 +176,25 @@ def _log_loss(loss: Loss, decision: str) -> None:
 def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
     """Remove the accepted and the expected queues from a loss; return whether it is still open."""
     if acceptance(loss.chain, loss.position) in sizes:
+        _log_loss(loss, "closed, because it was acknowledged")
         return False
     # Earlier releases wrote this marker when the user accepted, but also by themselves once the key
     # count recovered. So it counts as the user's decision only if the count has not recovered.
     has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
     if has_note and is_far_less(loss.most_keys, loss.keys_before):
+        _log_loss(loss, "closed, because it was acknowledged with an earlier release")
         return False
     missing = [lost for lost in loss.queues if lost.jobs]
-    unaccepted = [
-        lost
-        for lost in missing
-        if acceptance(loss.chain, loss.position, lost.queue) not in sizes
-        and not expected.excuses(loss.cause, lost.queue)
-    ]
+    if loss.queues and not missing:
+        _log_loss(loss, "closed, because no unfinished job is missing")
+    unaccepted = []
+    for lost in missing:
+        if acceptance(loss.chain, loss.position, lost.queue) in sizes:
+            _log_loss(loss, f"acknowledged for {lost.queue}")
+        elif expected.excuses(loss.cause, lost.queue):
+            _log_loss(loss, f"allowed by a per-queue rule for {lost.queue}")
+        else:
+            unaccepted.append(lost)
     if loss.queues and not unaccepted:
         return False
     for queue in unaccepted:
