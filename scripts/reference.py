@@ -110,7 +110,7 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
 
 def _synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     """Return the usage line, with those shared options that not every command takes."""
-    implied = {"--debug", "--json", "--target", "--namespace", "--env"}
+    implied = {"--json", "--target", "--namespace", "--env"}
     if any(isinstance(one, SharedOption) and "--tls-ca" in one.opts for one in ctx.command.params):
         implied |= {"--password-file", "--tls-ca", "--tls-cert", "--tls-key", "--master-name"}
         implied |= {"--tls-server-name", "--tls-insecure"}

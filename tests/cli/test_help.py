@@ -188,4 +188,5 @@ def test_the_reference_is_current(page):
 
 
 def test_every_command_has_the_debug_option():
-    assert not [path for path, ctx in COMMANDS.items() if "--debug" not in names(ctx)]
+    for path, ctx in COMMANDS.items():
+        assert ["--debug"] in [option.opts for option in ctx.command.get_params(ctx)], path

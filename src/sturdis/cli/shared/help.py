@@ -73,9 +73,10 @@ class SharedOption(click.Option):
 class FoldingCommand(click.Command):
     """A command whose help begins with an example, and only names the shared options."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.params.append(debug.option())
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Add `--debug`, in the way that click adds `--help`."""
+        help_option = super().get_params(ctx)[len(self.params) :]
+        return [*self.params, debug.option(), *help_option]
 
     def invoke(self, ctx: click.Context) -> Any:
         """Log the command, and run it."""
