@@ -211,3 +211,9 @@ def archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
     """Return the INFO fields of each archiver, which connects as a replica with port 0."""
     replicas = (parts(value) for name, value in info.items() if name.startswith("slave"))
     return [replica for replica in replicas if replica.get("port") == "0"]
+
+
+def command_name(command: Command) -> str:
+    """Return the first word of a command as text, with its case unchanged."""
+    name = command[0]
+    return name.decode("latin-1") if isinstance(name, bytes) else str(name)

@@ -83,7 +83,7 @@ class Transport(httpx2.BaseTransport):
             extensions=extensions,
         )
         try:
-            # The query is not logged, because that of `exec` has the command line.
+            # The query is not logged, because for `exec` it contains the command line.
             with TimedRequest(logger, request.method, request.url.path) as timed:
                 response = self._pool(credentials.certificate).handle_request(signed)
                 timed.result = response.status_code

@@ -80,8 +80,8 @@ class Budget:
     script_commands: tuple[str, ...] = ("EVAL_RO", "EVAL")
     """Those that have not been refused. Redis 6 has only the second."""
     purpose: Purpose = "look"
-    has_no_touch: bool | None = None
-    """Whether CLIENT NO-TOUCH is in use; None until it is needed."""
+    has_tried_no_touch: bool = False
+    """Whether CLIENT NO-TOUCH was sent. The connection remembers whether it was accepted."""
     client_limit: float | None = None
     """The reply size at which the server's settings close a connection; None until needed."""
     largest_batch: float = math.inf
@@ -121,8 +121,9 @@ def _refresh(link: Connection, budget: Budget) -> None:
     budget.read_at = time.monotonic()
     # Each refused command shows in the server's error counts, so it is sent only if needed.
     needs_no_touch = eviction.depends_on_reads(info) and eviction.may_have_no_touch(info)
-    if budget.has_no_touch is None and needs_no_touch:
-        budget.has_no_touch = link.call_all([eviction.NO_TOUCH])[0] == b"OK"
+    if needs_no_touch and not budget.has_tried_no_touch:
+        link.call_all([eviction.NO_TOUCH])
+        budget.has_tried_no_touch = True
 
 
 def _client_limit(link: Connection, maxmemory: int) -> float:

@@ -34,7 +34,7 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
-from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, text
+from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, command_name, text
 from sturdis.model.slots import tag_of
 from sturdis.text.units import printable
 
@@ -229,7 +229,7 @@ class Link(AbstractContextManager["Link"]):
 
     def _track_session(self, command: Command, reply: Reply) -> None:
         """Remember the commands whose effect ends with the connection."""
-        name = command[0].decode("latin-1") if isinstance(command[0], bytes) else str(command[0])
+        name = command_name(command)
         if name in ("EXEC", "DISCARD"):  # these end a transaction even if it fails
             self._session.pop("MULTI", None)
             self._session.pop("WATCH", None)

@@ -11,7 +11,7 @@ changed should also count as used, so that it is not evicted next.
 from collections.abc import Iterable, Mapping
 
 from sturdis.model import servers
-from sturdis.model.replies import Command, counted_memory, number
+from sturdis.model.replies import Command, command_name, counted_memory, number
 from sturdis.text.units import human_bytes
 
 NO_TOUCH: Command = ("CLIENT", "NO-TOUCH", "ON")
@@ -39,9 +39,7 @@ _WITHOUT_KEYS = frozenset({
 
 def mode_for(commands: Iterable[Command]) -> Command | None:
     """Return `NO_TOUCH` if commands only read keys, `TOUCH` if they may write, or else None."""
-    words = {command[0] for command in commands}
-    names = {word.decode("latin-1") if isinstance(word, bytes) else word for word in words}
-    names -= _WITHOUT_KEYS
+    names = set(map(command_name, commands)) - _WITHOUT_KEYS
     if not names:
         return None
     return NO_TOUCH if names <= _KEY_READS else TOUCH

@@ -10,7 +10,7 @@ from typing import Protocol, runtime_checkable
 
 from sturdis.errors import SturdisError, TargetError
 from sturdis.model import replies as infos
-from sturdis.model.replies import Command, ErrorReply, Reply, number, text
+from sturdis.model.replies import Command, ErrorReply, Reply, command_name, number, text
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -113,7 +113,7 @@ class Sender:
         return [*self.send(commands[:half]), *self.send(commands[half:])]
 
     def _can_repeat(self, commands: Sequence[Command]) -> bool:
-        return self._only_reads or all(_name(command) in _READS for command in commands)
+        return self._only_reads or all(command_name(command) in _READS for command in commands)
 
 
 def _info_after_reopening(link: _Reopenable) -> dict[str, str]:
@@ -122,10 +122,6 @@ def _info_after_reopening(link: _Reopenable) -> dict[str, str]:
         return infos.parse(text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
     except SturdisError:
         return {}
-
-
-def _name(command: Command) -> str:
-    return text(command[0]) if isinstance(command[0], bytes) else str(command[0])
 
 
 def _is_too_large(reply: Reply) -> bool:

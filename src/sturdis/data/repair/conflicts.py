@@ -72,9 +72,9 @@ def resolve(
 
 
 def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
-    wanted = max(queue.counter, highest) + SPARE_IDS
-    why = f"new jobs get ids above {wanted}, and above every id that was lost"
-    words = (b"INCRBY", queue.base + b":id", b"%d" % (wanted - queue.counter))
+    new_counter = max(queue.counter, highest) + SPARE_IDS
+    why = f"new jobs get ids above {new_counter}, and above every id that was lost"
+    words = (b"INCRBY", queue.base + b":id", b"%d" % (new_counter - queue.counter))
     return Resolution(queue.db, words, why)
 
 

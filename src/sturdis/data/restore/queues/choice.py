@@ -294,8 +294,8 @@ class Chooser:
                 if since_ms is None and (compared >= SEARCHED_EXPORTS or size > SEARCHED_BYTES):
                     self._unsearched_ms = after.time_ms
                     break
-                size = size + before.size
-                compared = compared + 1
+                size += before.size
+                compared += 1
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
                     findings = accidents.until_export(

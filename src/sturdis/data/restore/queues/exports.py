@@ -327,15 +327,15 @@ class _Comparison:
         if is_in_newer and not self._part.following:
             return None
 
-        known, job = self._knowledge(name, saved, verdict)
-        if is_in_newer and not known.explained:
+        job_facts, job = self._knowledge(name, saved, verdict)
+        if is_in_newer and not job_facts.explained:
             # The next export still had it, so a later deletion took it.
-            known = rules.Knowledge("later")
+            job_facts = rules.Knowledge("later")
         elif self._is_undone(name) and verdict == "back":
             # A later deletion has erased the marks of the earlier restore.
-            known = rules.Knowledge("restored_before")
+            job_facts = rules.Knowledge("restored_before")
 
-        fate = rules.fate_of(known, self._options.policy)
+        fate = rules.fate_of(job_facts, self._options.policy)
         outcome = self._outcomes[name]
         outcome.count(job.id, fate)
         if fate in rules.RESTORED:
@@ -376,23 +376,23 @@ class _Comparison:
 
         job = rules.with_results(job, dict(self._results(name, job)))
         if self._part.record.accident:
-            known, as_seen = self._judge_lost(job, last, verdict)
+            job_facts, as_seen = self._judge_lost(job, last, verdict)
         else:
             evidence = queue_events.evidence
             # Retention leaves no hash behind, so it cannot explain this job.
             if verdict == "unplaced":
                 evidence = replace(evidence, was_cleaned=True)
-            known, as_seen = events.interpret(job, last, evidence)
+            job_facts, as_seen = events.interpret(job, last, evidence)
 
         # It returns in its saved state, whatever happened to it later.
         if is_needed_by_scheduler:
-            known = replace(known, drives_scheduler=True, is_added_again=False)
+            job_facts = replace(job_facts, drives_scheduler=True, is_added_again=False)
             as_seen = replace(job, doubt="")
         if verdict == "duplicate":
-            known = replace(known, is_added_again=True)
+            job_facts = replace(job_facts, is_added_again=True)
         if verdict == "before":
-            known = self._after_restore(queue_events, job, known)
-        return known, as_seen
+            job_facts = self._after_restore(queue_events, job, job_facts)
+        return job_facts, as_seen
 
     def _judge_lost(
         self, job: JobLine, last: events.LastEvent, verdict: str
@@ -404,25 +404,25 @@ class _Comparison:
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
         evidence = events.Evidence(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)
-        known, job = events.interpret(job, last, evidence)
+        job_facts, job = events.interpret(job, last, evidence)
         if doubt == "reused":
-            known = replace(known, is_added_again=True)
+            job_facts = replace(job_facts, is_added_again=True)
         elif doubt == "removed" or (doubt == "vanished" and not self._part.is_named):
-            known = replace(known, explained=known.explained or doubt)
-        return known, job
+            job_facts = replace(job_facts, explained=job_facts.explained or doubt)
+        return job_facts, job
 
     def _after_restore(
-        self, queue_events: Events, job: JobLine, known: rules.Knowledge
+        self, queue_events: Events, job: JobLine, job_facts: rules.Knowledge
     ) -> rules.Knowledge:
         """Return what is known about a job that was restored before, and is gone again."""
         if queue_events.last(Conflict.of(job).new_id).kind in FINISHED:
             return rules.Knowledge("ran")
         # Under a reused id the events are another job's, and this one may be there as `new_id`.
         if queue_events.covers_restores and not queue_events.last(job.id).is_reused:
-            return known
+            return job_facts
         if self._options.again:
-            return replace(known, may_have_run=True)
-        return rules.Knowledge(known.explained or "restored_before")
+            return replace(job_facts, may_have_run=True)
+        return rules.Knowledge(job_facts.explained or "restored_before")
 
     def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""

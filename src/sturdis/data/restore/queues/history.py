@@ -261,7 +261,7 @@ class History:
             deleted = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
         keys = set(deleted)
         self.keep_unwritable(self._unwritable - keys, is_loss=fate == "lost")
-        self._lose_jobs(kind, deleted, fate, time_ms)
+        self._lose_jobs(kind, deleted, keys, fate, time_ms)
 
         schedulers = [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes)
         for name in schedulers:
@@ -277,9 +277,10 @@ class History:
         if fate != "lost":
             self.write([write for write in writes if write[1] not in DELETES])
 
-    def _lose_jobs(self, kind: Kind, deleted: Sequence[bytes], fate: Fate, time_ms: int) -> None:
-        """Record the jobs whose hash or whose state is among the deleted keys."""
-        keys = set(deleted)
+    def _lose_jobs(
+        self, kind: Kind, deleted: Sequence[bytes], keys: set[bytes], fate: Fate, time_ms: int
+    ) -> None:
+        """Record the jobs whose hash or whose state was deleted. `keys` is `deleted` as a set."""
         gone = [self.jobs.pop(suffix) for suffix in deleted if suffix in self.jobs]
         # A DEL or a flush does not show whether a job had a lock, so assume that it had.
         hides_locks = kind in ("del", "flushall", "flushdb")

@@ -4,7 +4,8 @@ A window opens with a failure, and stays open while the share of failures in it 
 collects enough of them, the jobs are failing. Otherwise it closes, and only then do its jobs join
 the baseline.
 
-The invariant: the baseline holds neither the present nor an earlier incident.
+The invariant: the baseline holds neither the present nor an earlier incident. The exception is a
+failure rate that lasts for days, which judge/failing.py accepts as the new baseline.
 
 Times are Unix seconds by the server's clock.
 """

@@ -169,6 +169,8 @@ def update(
 
 
 def _log_loss(loss: Loss, decision: str) -> None:
+    if not logger.is_enabled:
+        return
     missing = {str(lost.queue): lost.jobs for lost in loss.queues}
     logger.debug("%s at offset %d, missing jobs %s: %s", loss.cause, loss.offset, missing, decision)
 
@@ -266,8 +268,8 @@ class _Reader:
             _log_loss(loss, "no loss, because no queue had jobs")
             return
         # After an error, the same part of the stream is read again.
-        known = [(other.chain, other.position, other.unknown) for other in self._review.losses]
-        if (loss.chain, loss.position, loss.unknown) not in known:
+        recorded = [(other.chain, other.position, other.unknown) for other in self._review.losses]
+        if (loss.chain, loss.position, loss.unknown) not in recorded:
             self._review.losses.append(loss)
 
     def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
@@ -525,7 +527,7 @@ class _Returns:
             fields = census.hash_fields(name, words)
         except (ValueError, IndexError):  # the payload of a newer server
             return
-        (queue, suffix) = located
+        queue, suffix = located
         timestamp = census.timestamp_of(fields)
         for lost in self._missing.get((db, queue.base), ()):
             if suffix == MARKS:
